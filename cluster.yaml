@@ -63,7 +63,7 @@ tables:
 #   segment: 64MiB          # a file of the log, allocated in steps
 #   snapshot_after: 256MiB  # of new log on a node: snapshots are made, and what they hold is dropped
 #   retain: 16MiB           # log kept in memory (by followers four times that), for replicas that
-#                           # were away for a moment; the rest is on disk until a snapshot holds it
+#                           # were away for a moment; the others are served from the log on disk
 
 # Threads that serve keys on each node: one core fewer than there are, at least one.
 # arbiters: 1

@@ -36,6 +36,9 @@
 //! **Reads** are answered under a lease ([`Group::holds_lease`]) or, while there is none, after a
 //! confirmation asked for later than they came ([`Group::confirm`]). See [`lease`].
 //!
+//! **A follower that lags** behind what memory keeps is served from the caller's disk
+//! ([`Output::fetches`], [`Group::fetched`]). See [`catch_up`].
+//!
 //! **Snapshots** travel outside raft: the leader's caller makes one and offers it
 //! ([`Group::offer_snapshot`]); what [`Output::snapshots`] then says is stream the bulk to that
 //! replica and hand it the message once the bulk has arrived.
@@ -43,6 +46,7 @@
 //! The raft crate's traps are named where they are avoided.
 
 mod bridge;
+mod catch_up;
 mod duties;
 mod lease;
 mod log;
@@ -69,7 +73,8 @@ pub use self::lease::Confirmation;
 pub use self::log::{HEAD_BYTES, LogHead};
 pub use self::members::{MemberChange, Members};
 pub use self::output::{
-    Committed, Envelope, Incoming, Logged, Outgoing, Output, Persist, STATE_BYTES, SnapshotMeta,
+    Committed, Envelope, Fetch, Incoming, Logged, Outgoing, Output, Persist, STATE_BYTES,
+    SnapshotMeta,
 };
 pub use self::propose::PROPOSAL_BYTES_MAX;
 pub use self::setup::{Recovered, Setup};
@@ -78,6 +83,7 @@ pub use self::time::TimeTold;
 pub use self::wire::is_beat;
 pub use crate::ids::ReplicaId;
 
+use self::catch_up::Fetches;
 use self::duties::HeldReady;
 use self::lease::{Lease, Promise};
 use self::log::Log;
@@ -95,7 +101,7 @@ use std::collections::VecDeque;
 pub const MESSAGE_BYTES_MAX: usize = 1 << 30;
 
 /// A follower keeps so many times the bytes of entries that a leader does: it does not know what
-/// the other followers lack, and may lead them next.
+/// the other followers lack, and may lead them next. So does a leader while a follower lacks them.
 const FOLLOWERS_RETAIN: u64 = 4;
 
 /// Where a proposal stands in the log. Only if the entry that is applied at `index` is of `term` was
@@ -175,6 +181,7 @@ pub struct Group {
     /// The latest moment that was told.
     now: Now,
     held: VecDeque<HeldReady>,
+    fetches: Fetches,
     /// Messages whose time has come since the last drive.
     released: Vec<Message>,
     /// The configuration as of what is applied, and those committed since, by index.
@@ -219,9 +226,8 @@ impl Group {
         asked || ticked || concluded
     }
 
-    /// Lets go of entries that no replica is going to ask for: all others of a leader's group have
-    /// them, and a later leader has kept the newest for those that lag a little. They stay on disk
-    /// until a snapshot holds them.
+    /// Lets go of applied entries, but for the newest: those are for replicas that lag a little.
+    /// The others stay on disk until a snapshot holds them.
     fn let_go(&mut self) {
         let leads = self.raw.raft.state == StateRole::Leader;
         let retain = if leads { self.retain_bytes } else { self.retain_bytes * FOLLOWERS_RETAIN };
@@ -229,6 +235,7 @@ impl Group {
             return;
         }
         self.keep(self.applied_index().min(self.known_everywhere()), retain);
+        self.keep(self.applied_index(), self.retain_bytes * FOLLOWERS_RETAIN);
     }
 
     /// Its part.
@@ -335,7 +342,7 @@ impl Group {
 
     /// Entries up to `to` are in a durable snapshot of so many bytes. The newest of them stay in
     /// memory, up to the bytes that the setup says. Where no replica is known to lack them, no more
-    /// stay than the snapshot has bytes: it is the shorter way to a replica that does.
+    /// stay than the snapshot has bytes: a small partition takes little memory.
     pub fn compact(&mut self, to: u64, snapshot_bytes: u64) {
         let to = to.min(self.applied_index());
         self.keep(to, self.retain_bytes);
@@ -427,6 +434,7 @@ impl Group {
         if standing != self.standing {
             self.standing = standing;
             self.lease.reset();
+            self.fetches = Fetches::default();
             self.hearsay.reset(self.ticks.count());
         }
     }

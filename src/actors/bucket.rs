@@ -24,7 +24,7 @@ use crate::actors::book::Book;
 use crate::actors::coordinator;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::local::{Local, Setup};
-use crate::actors::log::{Link, Persisted};
+use crate::actors::log::{Fetched, Link, Persisted};
 use crate::actors::peer::{self, Convey};
 use crate::actors::pulse;
 use crate::actors::session;
@@ -194,6 +194,7 @@ impl Bucket {
         if let Some(log) = &mut self.log {
             log.append(&mut out.persists);
             log.cover(&mut out.covered);
+            log.fetch(&mut out.fetches);
         }
         for (partition, order) in out.archive.drain(..) {
             book.tell_archive(partition, order);
@@ -400,6 +401,14 @@ impl Handler<Persisted> for Bucket {
         for (partition, number) in numbers {
             self.core.persisted(partition, number);
         }
+    }
+}
+
+impl Handler<Fetched> for Bucket {
+    type Result = ();
+
+    fn handle(&mut self, fetched: Fetched, _: &mut Context<Self>) {
+        self.core.fetched(fetched.partition, fetched.fetch, &fetched.entries, &mut self.out);
     }
 }
 

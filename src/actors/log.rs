@@ -5,6 +5,8 @@
 //! (group commit), and each Bucket hears what of its is kept now. What need not be synced (tables with
 //! `durability: interval`) it hears of before the sync, which comes by itself within the second.
 //!
+//! Between two writes it reads entries back, for followers that lag behind what memory keeps.
+//!
 //! A disk that refuses stops the node: what could not be written or synced was not acknowledged, and
 //! nothing after it will be.
 
@@ -12,7 +14,7 @@ use crate::actors::archive::{self, Archive};
 use crate::actors::bucket::{self, Bucket};
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::config::Durability;
-use crate::consensus::Persist;
+use crate::consensus::{Fetch, Persist};
 use crate::error::{Error, Result};
 use crate::ids::{Incarnation, LastSeen, NodeId, PartitionId};
 use crate::memory::{self, Calm};
@@ -21,7 +23,9 @@ use crate::partition::record::must_sync;
 use crate::storage::{Directory, Records, SegmentLog};
 use actix::fut::ActorFuture;
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult};
+use bytes::Bytes;
 use smallvec::SmallVec;
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -38,6 +42,9 @@ const COLLECT_EVERY: Duration = Duration::from_secs(2);
 /// A segment is dropped so long after the one before: a snapshot sets many free at once, and each
 /// takes a sync or two for which writes wait.
 const DROP_EVERY: Duration = Duration::from_millis(50);
+
+/// Between two writes, entries are read back for as long as the first write took, or for this long.
+const READ_FOR: Duration = Duration::from_millis(1);
 
 /// Records that may wait in a mailbox, in messages: a Bucket has at most a few under way.
 const MAILBOX: usize = 1 << 16;
@@ -63,6 +70,8 @@ pub struct Log {
     waiting: Vec<Waiting>,
     /// Whether a Bucket waits for that sync.
     urgent: bool,
+    /// What is to be read: a leader asks for one fetch a follower at a time.
+    reads: VecDeque<Read>,
     /// The directory says that everything is synced: nothing is written any more.
     finished: bool,
     /// A log that is longer asks for snapshots of what keeps it from being collected.
@@ -122,6 +131,28 @@ pub struct Persisted {
     pub numbers: Vec<(PartitionId, u64)>,
     /// Empty buffers, for the next records.
     pub spares: Vec<Records>,
+}
+
+/// Read entries back, for a follower.
+#[derive(Message)]
+#[rtype(result = "()")]
+struct Read {
+    /// Which Bucket asks.
+    bucket: usize,
+    partition: PartitionId,
+    fetch: Fetch,
+}
+
+/// Entries were read back.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Fetched {
+    /// Whose.
+    pub partition: PartitionId,
+    /// What was asked for.
+    pub fetch: Fetch,
+    /// Index and payload of each; none if the first one is gone.
+    pub entries: Vec<(u64, Bytes)>,
 }
 
 /// The node's Buckets and its Archive.
@@ -204,6 +235,7 @@ impl Log {
             records,
             waiting,
             urgent,
+            reads: VecDeque::new(),
             finished: false,
             bytes_max,
             counts,
@@ -246,6 +278,26 @@ impl Log {
         }
         self.count();
         self.tell(|waiting| &mut waiting.synced);
+    }
+
+    /// Writes what has come, then answers fetches for about as long: neither starves the other.
+    fn flush_and_read(&mut self) {
+        let begun = Instant::now();
+        self.flush();
+        let until = Instant::now() + begun.elapsed().max(READ_FOR);
+        while let Some(Read { bucket, partition, fetch }) = self.reads.pop_front() {
+            let Fetch { low, high, bytes_max, .. } = fetch;
+            let entries = match self.log.read_entries(partition, low, high, bytes_max as usize) {
+                Ok(entries) => entries,
+                Err(error) => return (self.stop)(&error.to_string()),
+            };
+            if let Some(bucket) = self.buckets.get(bucket) {
+                bucket.do_send(Fetched { partition, fetch, entries });
+            }
+            if Instant::now() >= until {
+                break;
+            }
+        }
     }
 
     /// Has the directory know the segment that is written to, before anything in it counts.
@@ -331,9 +383,15 @@ impl ActorFuture<Log> for Drained {
         self: Pin<&mut Self>,
         log: &mut Log,
         _: &mut Context<Log>,
-        _: &mut std::task::Context<'_>,
+        task: &mut std::task::Context<'_>,
     ) -> Poll<()> {
-        log.flush();
+        match log.reads.is_empty() {
+            true => log.flush(),
+            false => log.flush_and_read(),
+        }
+        if !log.reads.is_empty() {
+            task.waker().wake_by_ref();
+        }
         Poll::Pending
     }
 }
@@ -362,6 +420,14 @@ impl Handler<Append> for Log {
             }
             numbers.into_iter().for_each(|(id, number, sync)| waiting.add(id, number, sync));
         }
+    }
+}
+
+impl Handler<Read> for Log {
+    type Result = ();
+
+    fn handle(&mut self, read: Read, _: &mut Context<Self>) {
+        self.reads.push_back(read);
     }
 }
 
@@ -535,6 +601,13 @@ impl Link {
         covered.drain(..).for_each(|(partition, index)| records.covered(partition, index));
         let append = Append { bucket: self.bucket, records, numbers: Vec::new(), sync: false };
         self.log.do_send(append);
+    }
+
+    /// Asks for entries that have left memory. Each fetch is answered by [`Fetched`].
+    pub fn fetch(&self, fetches: &mut Vec<(PartitionId, Fetch)>) {
+        for (partition, fetch) in fetches.drain(..) {
+            self.log.do_send(Read { bucket: self.bucket, partition, fetch });
+        }
     }
 
     /// Stops the node.

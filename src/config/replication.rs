@@ -21,7 +21,7 @@ pub struct Replication {
     /// collected: 256 MiB.
     pub snapshot_after: u64,
     /// Bytes of log that stay in memory though every replica has them (followers keep four times
-    /// that), so that one which was away for a moment catches up by log: 16 MiB.
+    /// that), so that one which was away for a moment catches up from memory: 16 MiB.
     pub retain: u64,
 }
 

@@ -37,6 +37,7 @@ impl Group {
             let ready = self.raw.ready();
             self.handle(ready, out);
         }
+        out.fetches.append(&mut self.fetches.asked);
         out.wants_snapshot.extend(self.raw.mut_store().take_wanted().into_iter().map(ReplicaId));
         let change = Change { role: self.role(), term: self.term(), leader: self.leader() };
         if change != self.told {
@@ -47,7 +48,10 @@ impl Group {
 
     /// Whether [`Group::drive`] has anything to bring out.
     pub fn has_output(&self) -> bool {
-        !self.released.is_empty() || self.raw.store().has_wanted() || self.raw.has_ready()
+        !self.released.is_empty()
+            || !self.fetches.asked.is_empty()
+            || self.raw.store().has_wanted()
+            || self.raw.has_ready()
     }
 
     fn handle(&mut self, mut ready: Ready, out: &mut Output) {

@@ -91,6 +91,12 @@ pub struct Log {
     entries: VecDeque<Entry>,
     /// What `entries` weigh, by [`weight`].
     bytes: u64,
+    /// What all entries weighed that have left memory.
+    compacted_bytes: u64,
+    /// Entries up to this one cannot be fetched from the disk.
+    floor: u64,
+    /// Whether the raft crate gets a snapshot when it asks: it asks as soon as memory lacks an entry.
+    gives_snapshots: bool,
     /// The last forced change that was found on disk, or 0.
     forced: u64,
     offer: Option<Offer>,
@@ -112,6 +118,9 @@ impl Log {
             base: (0, 0),
             entries: VecDeque::new(),
             bytes: 0,
+            compacted_bytes: 0,
+            floor: 0,
+            gives_snapshots: false,
             forced: 0,
             offer: None,
             wanted: RefCell::default(),
@@ -134,6 +143,7 @@ impl Log {
             log.members = meta.members.clone();
         }
         log.base = floor;
+        log.distrust(floor.0);
         let mut left_out = None;
         for (index, payload) in entries {
             let (entry, before) = read_entry(*index, payload)?;
@@ -190,6 +200,33 @@ impl Log {
         self.base.0 + self.entries.len() as u64
     }
 
+    /// The index right before the first entry in memory.
+    pub fn base(&self) -> u64 {
+        self.base.0
+    }
+
+    /// The last entry that is known not to be had from the disk.
+    pub fn floor(&self) -> u64 {
+        self.floor
+    }
+
+    /// The disk does not have this entry any more.
+    pub fn raise_floor(&mut self, index: u64) {
+        self.floor = self.floor.max(index);
+    }
+
+    /// The log goes on from a snapshot of this entry, which may have replaced what the disk has.
+    fn distrust(&mut self, index: u64) {
+        if kept(GroupRule::RemainsAreNotFetched) {
+            self.raise_floor(index);
+        }
+    }
+
+    /// The bytes of all entries that have left memory.
+    pub fn compacted_bytes(&self) -> u64 {
+        self.compacted_bytes
+    }
+
     /// The entry up to which everything counts as committed because an operator said so.
     pub fn forced(&self) -> u64 {
         self.forced
@@ -239,6 +276,7 @@ impl Log {
     /// Starts anew behind a snapshot.
     pub fn restore(&mut self, snapshot: &Incoming) {
         self.reset(snapshot.meta.index, snapshot.meta.term);
+        self.distrust(snapshot.meta.index);
         self.offer = None;
     }
 
@@ -253,6 +291,7 @@ impl Log {
         while self.base.0 < to && self.bytes > retain {
             let Some(gone) = self.entries.pop_front() else { break };
             self.bytes -= weight(&gone);
+            self.compacted_bytes += weight(&gone);
             self.base = (gone.index, gone.term);
         }
     }
@@ -260,6 +299,11 @@ impl Log {
     /// From now on followers that lack entries get this snapshot.
     pub fn offer(&mut self, meta: SnapshotMeta, token: Bytes) {
         self.offer = Some(Offer { meta, token });
+    }
+
+    /// Whether the raft crate gets the snapshot on offer from now on.
+    pub fn give_snapshots(&mut self, gives: bool) {
+        self.gives_snapshots = gives;
     }
 
     /// No snapshot is on offer any more.
@@ -324,9 +368,12 @@ impl Storage for Log {
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
+        if !self.gives_snapshots {
+            return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
+        }
         // A snapshot that the log no longer continues would be followed by the next one.
         let usable =
-            |offer: &&Offer| offer.meta.index >= request_index && offer.meta.index >= self.base.0;
+            |offer: &&Offer| offer.meta.index >= request_index && offer.meta.index >= self.floor;
         let Some(offer) = self.offer.as_ref().filter(usable) else {
             self.wanted.borrow_mut().insert(to);
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));

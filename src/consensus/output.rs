@@ -73,6 +73,22 @@ pub struct Logged {
     pub data: Bytes,
 }
 
+/// Entries to read from the disk for a follower. Each fetch is answered once, by
+/// [`Group::fetched`](super::Group::fetched).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Fetch {
+    /// The follower.
+    pub to: ReplicaId,
+    /// The term of the leader that asks.
+    pub term: u64,
+    /// The first entry.
+    pub low: u64,
+    /// The entry after the last one.
+    pub high: u64,
+    /// Reading stops after the entry that reaches so many bytes.
+    pub bytes_max: u64,
+}
+
 /// A snapshot that replaces a replica's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Incoming {
@@ -115,6 +131,8 @@ pub struct Output {
     pub messages: Vec<Envelope>,
     /// To make durable.
     pub persist: Vec<Persist>,
+    /// To read from the disk.
+    pub fetches: Vec<Fetch>,
     /// To apply, in order.
     pub committed: Vec<Committed>,
     /// Reads that hold this ticket or an earlier one may be answered.
@@ -134,6 +152,7 @@ impl Output {
     pub fn clear(&mut self) {
         self.messages.clear();
         self.persist.clear();
+        self.fetches.clear();
         self.committed.clear();
         self.confirmed = None;
         self.changed = None;
@@ -146,6 +165,7 @@ impl Output {
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()
             && self.persist.is_empty()
+            && self.fetches.is_empty()
             && self.committed.is_empty()
             && self.confirmed.is_none()
             && self.changed.is_none()

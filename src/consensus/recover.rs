@@ -2,6 +2,7 @@
 //! count as committed, and what it has promised.
 
 use super::bridge;
+use super::catch_up::Fetches;
 use super::lease::{Lease, Promise};
 use super::log::Log;
 use super::pace::Ticks;
@@ -65,6 +66,7 @@ impl Group {
             yields: false,
             now: Now { mono, ..Now::default() },
             held: VecDeque::new(),
+            fetches: Fetches::default(),
             released: Vec::new(),
             members,
             members_ahead: VecDeque::new(),

@@ -29,6 +29,9 @@ pub enum GroupRule {
     LeadersServeTheirTerm,
     /// Entries found on disk belong to the log only if each follows from the one before.
     EntriesAreChained,
+    /// Entries on disk up to a snapshot that a replica started from or installed are sent to no
+    /// follower.
+    RemainsAreNotFetched,
     /// A replica that forgot what is committed takes all changes of members but the last for it.
     MembersAreRecovered,
     /// A replica takes another one's place in one change, not as one voter more.

@@ -14,7 +14,7 @@
 //! and once faults end, the group serves again and all replicas catch up.
 
 use super::rules::{GroupRule, broken};
-use super::tests::payload;
+use super::tests::{payload, read_back};
 use super::*;
 use crate::ids::{Millis, NodeId, Now};
 use rand_chacha::ChaCha8Rng;
@@ -212,6 +212,12 @@ enum Event {
         node: u16,
         life: u64,
     },
+    Fetched {
+        node: u16,
+        life: u64,
+        fetch: Fetch,
+        entries: Vec<(u64, Bytes)>,
+    },
     Apply {
         node: u16,
         life: u64,
@@ -266,6 +272,8 @@ struct World {
     lease_reads: u64,
     ticket_reads: u64,
     installs: u64,
+    /// Entries that were read from disks for followers.
+    fetched: u64,
     changes: u64,
     /// Disks that were lost.
     losses: u64,
@@ -291,6 +299,7 @@ impl World {
             lease_reads: 0,
             ticket_reads: 0,
             installs: 0,
+            fetched: 0,
             changes: 0,
             losses: 0,
             plan,
@@ -452,6 +461,13 @@ impl World {
             let delay = if self.rng.chance(800) { 0 } else { self.rng.below(3 * MS) };
             self.at(delay, Event::Apply { node: number, life });
         }
+        for fetch in out.fetches {
+            let entries = read_back(&self.nodes[&number].disk.recover().0.entries, fetch);
+            self.fetched += entries.len() as u64;
+            let slowest = if self.plan.faults && self.rng.chance(20) { 300 * MS } else { MS };
+            let delay = self.rng.below(slowest);
+            self.at(delay, Event::Fetched { node: number, life, fetch, entries });
+        }
         for envelope in out.messages {
             self.send(id, envelope);
         }
@@ -526,6 +542,7 @@ impl World {
             Event::Tick { node, life }
             | Event::Synced { node, life }
             | Event::Apply { node, life }
+            | Event::Fetched { node, life, .. }
             | Event::Report { node, life, .. } => (*node, Some(*life)),
             Event::Arrive { to, .. } | Event::Bulk { to, .. } => (to.node().0, None),
             Event::Client
@@ -564,6 +581,9 @@ impl World {
             }
             Event::Report { node, to, arrived, .. } => {
                 self.with(node, |group, _| group.report_snapshot(to, arrived));
+            }
+            Event::Fetched { node, fetch, entries, .. } => {
+                self.with(node, |group, _| group.fetched(fetch, &entries).unwrap());
             }
             Event::Synced { node, .. } => self.synced(node),
             Event::Apply { node, .. } => self.apply(node),
@@ -1006,14 +1026,14 @@ fn disks_that_are_lost_again_and_again_leave_a_group_that_serves() {
 }
 
 /// Simulates these seeds and counts what happened in them.
-fn simulate_all(seeds: impl Iterator<Item = u64>) -> [u64; 5] {
-    let mut counts = [0; 5];
+fn simulate_all(seeds: impl Iterator<Item = u64>) -> [u64; 6] {
+    let mut counts = [0; 6];
     for seed in seeds {
         // The last line before a failure is how to see it again.
         println!("seed {seed}");
         let world = simulate(seed);
-        let World { told, lease_reads, ticket_reads, installs, changes, .. } = world;
-        let more = [told, lease_reads, ticket_reads, installs, changes];
+        let World { told, lease_reads, ticket_reads, installs, changes, fetched, .. } = world;
+        let more = [told, lease_reads, ticket_reads, installs, changes, fetched];
         counts.iter_mut().zip(more).for_each(|(count, more)| *count += more);
     }
     counts
@@ -1023,7 +1043,7 @@ fn simulate_all(seeds: impl Iterator<Item = u64>) -> [u64; 5] {
 fn groups_keep_their_promises_under_faults() {
     let counts = simulate_all(0..200);
     // A simulation in which nothing happens finds nothing.
-    let least = [50_000, 50_000, 30_000, 200, 200];
+    let least = [50_000, 50_000, 30_000, 150, 200, 2_000];
     assert!(counts.iter().zip(least).all(|(count, least)| *count >= least), "{counts:?}");
 }
 

@@ -60,6 +60,9 @@ impl Group {
             _ => Bytes::new(),
         };
         let stepped = self.raw.step(message);
+        if matches!(kind, MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse) {
+            self.catch_up(from, kind == MessageType::MsgHeartbeatResponse);
+        }
         self.settle();
         // Not before: the message may have begun a term.
         match kind {

@@ -48,6 +48,25 @@ pub fn payload(logged: &Logged) -> (u64, Bytes) {
     (logged.index, Bytes::from([&logged.head[..], &logged.data].concat()))
 }
 
+/// What a disk answers that has logged these entries, in this order.
+pub fn read_back(logged: &[(u64, Bytes)], fetch: Fetch) -> Vec<(u64, Bytes)> {
+    let mut log: Vec<&(u64, Bytes)> = Vec::new();
+    for entry in logged {
+        while log.pop_if(|last| last.0 >= entry.0).is_some() {}
+        log.push(entry);
+    }
+    let (mut read, mut bytes) = (Vec::new(), 0);
+    let from_low = log.into_iter().skip_while(|entry| entry.0 < fetch.low);
+    for (index, entry) in (fetch.low..fetch.high).zip(from_low) {
+        if entry.0 != index || bytes >= fetch.bytes_max {
+            break;
+        }
+        bytes += entry.1.len() as u64;
+        read.push(entry.clone());
+    }
+    read
+}
+
 /// A moment at which both clocks of a node say the same.
 fn at(mono: u64) -> Now {
     Now { wall: Millis(mono), mono }
@@ -137,6 +156,9 @@ impl Cluster {
         replica.unsynced.append(&mut out.persist);
         if !replica.holds_disk {
             replica.sync();
+        }
+        for fetch in out.fetches {
+            replica.group.fetched(fetch, &read_back(&replica.entries, fetch)).unwrap();
         }
         replica.confirmed = out.confirmed.max(replica.confirmed);
         if let Some(last) = out.committed.last() {
@@ -609,6 +631,7 @@ fn behind() -> Cluster {
     cluster[1].retain_bytes = 0;
     cluster[1].compact(meta.index, u64::MAX);
     assert_eq!(cluster[1].log_bytes(), 0);
+    cluster.replica(1).entries.clear();
     cluster.heal();
     cluster.run(300);
     assert!(cluster.wants_snapshot.contains(&replica_id(3)) && cluster.snapshots.is_empty());
@@ -631,10 +654,10 @@ fn what_everybody_has_leaves_memory() {
     write_some(&mut cluster);
     assert!(cluster[1].log_bytes() <= 256 && cluster[2].log_bytes() <= 4 * 256);
     assert!(cluster[2].log_bytes() > 256, "followers keep more");
-    // A leader keeps what a follower lacks, for as long as no snapshot holds it.
+    // A leader keeps more while a follower lacks it. The rest comes from its disk.
     cluster.isolate(3);
     write_some(&mut cluster);
-    assert!(cluster[1].log_bytes() > 100 * 64);
+    assert!((257..=4 * 256).contains(&cluster[1].log_bytes()));
     cluster.heal();
     cluster.run(500);
     assert!(cluster.wants_snapshot.is_empty() && cluster.snapshots.is_empty());
@@ -646,6 +669,68 @@ fn what_everybody_has_leaves_memory() {
     assert!(cluster.run_until(3_000, |c| c.leader().is_some()));
     let leader = cluster.leader().unwrap();
     assert_eq!(cluster.data(leader).len(), 300);
+}
+
+#[test]
+fn a_snapshot_on_offer_is_not_sent_while_the_disk_has_the_entries() {
+    let mut cluster = Cluster::led(3);
+    cluster[1].retain_bytes = 0;
+    cluster.isolate(3);
+    for _ in 0..100 {
+        write(&mut cluster, 1, &[7; 50_000]);
+    }
+    let meta = cluster[1].snapshot_meta().unwrap();
+    cluster[1].offer_snapshot(meta, Bytes::new());
+    assert_eq!(cluster[1].log_bytes(), 0);
+    cluster.heal();
+    // Acknowledgements set the pace, not heartbeats.
+    cluster.run(200);
+    assert!(cluster.wants_snapshot.is_empty() && cluster.snapshots.is_empty());
+    assert!(cluster.data(3) == cluster.data(1));
+}
+
+#[test]
+fn an_old_snapshot_will_do_if_the_disk_continues_it() {
+    let mut cluster = behind();
+    let (_, outgoing) = cluster.snapshots.pop().unwrap();
+    cluster.wants_snapshot.clear();
+    write(&mut cluster, 1, b"c");
+    assert_eq!(cluster[1].log_bytes(), 0);
+    cluster[1].report_snapshot(outgoing.to, false);
+    cluster.run(300);
+    let (_, again) = cluster.snapshots.pop().unwrap();
+    let mono = cluster.mono;
+    cluster[3].step(&again.message, at(mono)).unwrap();
+    cluster[1].report_snapshot(again.to, true);
+    cluster.run(300);
+    assert_eq!(cluster.data(3), [b"c"]);
+    assert!(cluster.wants_snapshot.is_empty() && cluster.snapshots.is_empty());
+}
+
+#[test]
+fn what_a_snapshot_has_replaced_on_disk_is_sent_to_no_follower() {
+    let applies_remains = || {
+        let mut cluster = Cluster::led(5);
+        cluster.run(200);
+        [1, 5].into_iter().for_each(|node| cluster.isolate(node));
+        write(&mut cluster, 1, b"never committed");
+        assert!(cluster.run_until(3_000, |c| c.leader().is_some_and(|leader| leader != 1)));
+        let leader = cluster.leader().unwrap();
+        // Replica 1 dies with a snapshot on its disk, before its log knows of that.
+        cluster.replica(1).snapshot = cluster[leader].snapshot_meta();
+        cluster.restart(1);
+        cluster.heal();
+        cluster.isolate(5);
+        cluster.run(1_000);
+        assert!(cluster[leader].transfer(replica_id(1)));
+        assert!(cluster.run_until(1_000, |c| c[1].is_serving()));
+        cluster.heal();
+        cluster.is_damaged = true;
+        cluster.run(500);
+        !cluster.data(5).is_empty()
+    };
+    assert!(!applies_remains());
+    assert!(broken(GroupRule::RemainsAreNotFetched, applies_remains));
 }
 
 #[test]

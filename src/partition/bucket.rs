@@ -25,7 +25,7 @@ use crate::batch::machine::{Machine, too_long};
 use crate::batch::refusal::Refusal;
 use crate::batch::{Batch, Op, OpHead, Replies};
 use crate::cluster::topology::Topology;
-use crate::consensus::{Persist, ReplicaId};
+use crate::consensus::{Fetch, Persist, ReplicaId};
 use crate::ids::Term;
 use crate::ids::{Incarnation, NodeId, Now, PartitionId};
 use crate::partition::journal::{OpOutcome, OpWaiter, Turn};
@@ -94,6 +94,8 @@ pub struct Outbox {
     pub raft: Vec<(NodeId, PartitionId, Bytes)>,
     /// What the node's log has to keep; [`Bucket::persisted`] says that it does.
     pub persists: Vec<(PartitionId, Persist)>,
+    /// What is to be read from the node's log; [`Bucket::fetched`] takes it.
+    pub fetches: Vec<(PartitionId, Fetch)>,
     /// Batches that no longer wait.
     pub completed: Vec<(Parked, Batch, Replies)>,
     /// The leader of a partition from now on, and its term.
@@ -524,6 +526,21 @@ impl<M: Machine> Bucket<M> {
         }
     }
 
+    /// Takes the entries that the log has read for a partition's follower.
+    pub fn fetched(
+        &mut self,
+        id: PartitionId,
+        fetch: Fetch,
+        entries: &[(u64, Bytes)],
+        out: &mut Outbox,
+    ) {
+        if let Some(journal) = self.partition_mut(id).and_then(Partition::journal_mut)
+            && let Err(why) = journal.group_mut().fetched(fetch, entries)
+        {
+            out.fatal = Some(format!("partition {id}: {why}"));
+        }
+    }
+
     /// Has a snapshot of a partition made, however little it is due.
     pub fn snapshot(&mut self, id: PartitionId, out: &mut Outbox) {
         if let Some(Some(partition)) = self.partitions.get_mut(id.index()) {
@@ -599,6 +616,7 @@ impl<M: Machine> Bucket<M> {
         out.raft
             .extend(turn.messages.drain(..).map(|message| (message.to.node(), id, message.bytes)));
         out.persists.extend(turn.persists.drain(..).map(|persist| (id, persist)));
+        out.fetches.extend(turn.fetches.drain(..).map(|fetch| (id, fetch)));
         out.archive.extend(turn.orders.drain(..).map(|order| (id, order)));
         let outcomes = std::mem::take(&mut turn.outcomes);
         for &(waiter, outcome) in &outcomes {

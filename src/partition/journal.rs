@@ -13,7 +13,7 @@ use crate::batch::Part;
 use crate::batch::machine::Machine;
 use crate::consensus::Confirmation;
 use crate::consensus::ReplicaId;
-use crate::consensus::{Envelope, Group, Output, Persist, Position, Role, TimeTold};
+use crate::consensus::{Envelope, Fetch, Group, Output, Persist, Position, Role, TimeTold};
 use crate::ids::Term;
 use crate::ids::{Millis, NodeId, Now, PartitionId, TxnId};
 use crate::partition::bucket::Parked;
@@ -102,6 +102,8 @@ pub struct Turn {
     pub messages: Vec<Envelope>,
     /// What the log has to keep, in order.
     pub persists: Vec<Persist>,
+    /// What is to be read from the log.
+    pub fetches: Vec<Fetch>,
     /// Operations that are answered.
     pub outcomes: Vec<(OpWaiter, OpOutcome)>,
     /// What was applied last, with its replies.
@@ -373,6 +375,7 @@ impl<M: Machine> Partition<M> {
         }
         self.drop_arrived();
         turn.persists.append(&mut output.persist);
+        turn.fetches.append(&mut output.fetches);
         let committed = std::mem::take(&mut output.committed);
         for entry in &committed {
             self.apply(entry.index, entry.term, &entry.data, effects, turn)?;

@@ -6,7 +6,7 @@
 //!   again. A sync then finds nothing to write but the data: no new length, no new extents.
 //! - Where each batch is synced it goes **past the page cache** (`O_DIRECT`), in whole blocks
 //!   (`frame`): a sync then only has to empty the disk's own cache. A log is read again only after
-//!   a crash, so it is of no use in memory.
+//!   a crash or for a follower that lags, so it is of little use in memory.
 //! - Room is made *before* a batch is written. A full disk is met there, with nothing half done:
 //!   [`Error::Full`] leaves the log as it was.
 //!
@@ -301,13 +301,18 @@ impl<D: Disk> SegmentLog<D> {
         let mut entries = Vec::new();
         let mut bytes = 0;
         let Some(log) = self.index.group(group) else { return Ok(entries) };
+        let mut open = None;
         for index in low..high.min(log.next()) {
             let Some(place) = log.entry(index) else { break };
             if bytes >= bytes_max {
                 break;
             }
-            let file = self.open_segment(place.segment)?;
+            let file = match open.take().filter(|(segment, _)| *segment == place.segment) {
+                Some((_, file)) => file,
+                None => self.open_segment(place.segment)?,
+            };
             let record = self.read_record(&file, place)?;
+            open = Some((place.segment, file));
             bytes += record.len();
             entries.push((index, Bytes::from(record).slice(RECORD_HEADER..)));
         }

@@ -16,6 +16,11 @@ const VALUE: usize = 2_000;
 
 /// Three nodes whose partitions have three synced copies, and whose logs stay short.
 fn replicated() -> Cluster {
+    replicated_with("segment: 1MiB, snapshot_after: 3MiB, retain: 1MiB")
+}
+
+/// Three such nodes with these settings of `replication`.
+fn replicated_with(settings: &str) -> Cluster {
     let cluster = Cluster::new(3);
     let text = cluster.yaml(cluster.name(), PARTITIONS);
     let text: Vec<String> = text
@@ -26,8 +31,7 @@ fn replicated() -> Cluster {
             false => line.to_owned(),
         })
         .collect();
-    let text =
-        text.join("\n") + "\nreplication: { segment: 1MiB, snapshot_after: 3MiB, retain: 1MiB }\n";
+    let text = text.join("\n") + &format!("\nreplication: {{ {settings} }}\n");
     cluster.write("cluster.yaml", &text);
     cluster
 }
@@ -65,6 +69,25 @@ fn files(folder: &Path) -> Vec<(PathBuf, u64)> {
 
 fn log_bytes(cluster: &Cluster, id: u16) -> u64 {
     files(&data(cluster, id).join("log")).iter().map(|(_, length)| length).sum()
+}
+
+/// The segment that a node writes to.
+fn newest_segment(cluster: &Cluster, id: u16) -> PathBuf {
+    let all = files(&data(cluster, id).join("log")).into_iter().map(|(path, _)| path);
+    all.filter(|path| path.extension() == Some("log".as_ref())).max().expect("a segment")
+}
+
+fn wait_dropped(segments: &[PathBuf]) {
+    eventually("segments are dropped", LONG, || {
+        segments.iter().all(|segment| !segment.exists()).then_some(())
+    });
+}
+
+/// A figure of each of a node's replicas.
+fn figures(cluster: &Cluster, id: u16, name: &str) -> Option<Vec<u64>> {
+    let status = cluster.status(id)?;
+    let replicas = status["replicas"].as_array().filter(|all| !all.is_empty())?;
+    replicas.iter().map(|replica| replica[name].as_u64()).collect()
 }
 
 fn snapshots(cluster: &Cluster, id: u16) -> Vec<PathBuf> {
@@ -132,6 +155,34 @@ fn writing_for_long_leaves_a_short_log_and_a_restart_finds_everything() {
 }
 
 #[test]
+fn a_node_behind_what_memory_keeps_catches_up_from_the_log_on_disk() {
+    const KEYS: usize = 3_000;
+    let mut cluster = replicated_with("segment: 1MiB, retain: 0");
+    start(&mut cluster, 1..=3);
+    write(&mut cluster.connect(1), 100, 0);
+    cluster.kill(3);
+    write(&mut cluster.connect(1), KEYS, 1);
+    for id in [1, 2] {
+        eventually("memory keeps nothing", PATIENCE, || {
+            let logged: u64 = figures(&cluster, id, "since_snapshot")?.iter().sum();
+            let kept: u64 = figures(&cluster, id, "log_bytes")?.iter().sum();
+            (logged > (KEYS * VALUE) as u64 && kept == 0).then_some(())
+        });
+    }
+    start(&mut cluster, [3]);
+    eventually("it has caught up", LONG, || {
+        (figures(&cluster, 3, "applied")? == figures(&cluster, 1, "last")?).then_some(())
+    });
+    for id in cluster.ids() {
+        assert!(snapshots(&cluster, id).is_empty(), "node {id}: {}", cluster.log(id));
+    }
+    // Its own copies answer for the partitions that it leads.
+    cluster.key_led_by(3, "key");
+    cluster.kill(1);
+    check(&mut cluster.connect(3), KEYS, 1);
+}
+
+#[test]
 fn a_node_that_was_away_for_long_catches_up_by_snapshot() {
     const KEYS: usize = 600;
     let mut cluster = replicated();
@@ -139,9 +190,12 @@ fn a_node_that_was_away_for_long_catches_up_by_snapshot() {
     let mut client = cluster.connect(1);
     write(&mut client, KEYS, 0);
     cluster.kill(3);
-    for round in 1..12 {
+    write(&mut client, KEYS, 1);
+    let missed = [1, 2].map(|id| newest_segment(&cluster, id));
+    for round in 2..12 {
         write(&mut client, KEYS, round);
     }
+    wait_dropped(&missed);
     start(&mut cluster, [3]);
     cluster.wait_log(3, &["goes on from a snapshot"]);
     check(&mut cluster.connect(3), KEYS, 11);
@@ -200,10 +254,13 @@ fn a_node_that_dies_while_it_receives_snapshots_catches_up_later() {
     let mut round = 0;
     for _ in 0..3 {
         cluster.kill(3);
+        write(&mut client, KEYS, round);
+        let missed = [1, 2].map(|id| newest_segment(&cluster, id));
         for _ in 0..8 {
             round += 1;
             write(&mut client, KEYS, round);
         }
+        wait_dropped(&missed);
         let receiving = |cluster: &Cluster| cluster.log(3).matches("receiving partition").count();
         let before = receiving(&cluster);
         cluster.spawn(3);

@@ -11,7 +11,8 @@ use crate::partition::bucket::{Bucket, Executed, Outbox};
 use crate::partition::replica::Replica;
 use crate::partition::snapshot::Restorer;
 use crate::store::tables::KeyHasher;
-use std::collections::VecDeque;
+use bytes::Bytes;
+use std::collections::{BTreeMap, VecDeque};
 
 const SET: OpCode = OpCode(16);
 const PARTITION: PartitionId = PartitionId(0);
@@ -22,6 +23,8 @@ struct Node {
     out: Outbox,
     orders: VecDeque<ToArchive>,
     covered: Vec<u64>,
+    /// The entries on its disk. Those that a snapshot covers count as gone.
+    logged: BTreeMap<u64, Bytes>,
     installed: usize,
 }
 
@@ -48,7 +51,7 @@ impl Nodes {
                 Bucket::new(*id, life, Topology::of_leaders([NodeId(1)]), &[], hasher, 0, 1000);
             bucket.place(Partition::replicated(PARTITION, *id, life, replica, group));
             let (out, orders) = (Outbox::default(), VecDeque::new());
-            Node { bucket, out, orders, covered: Vec::new(), installed: 0 }
+            Node { bucket, out, orders, covered: Vec::new(), logged: BTreeMap::new(), installed: 0 }
         };
         let mut nodes =
             Nodes { nodes: ids.iter().map(node).collect(), hasher, mono: 0, cut_off: Vec::new() };
@@ -85,7 +88,18 @@ impl Nodes {
                 node.covered.extend(node.out.covered.drain(..).map(|(_, index)| index));
                 for (id, persist) in std::mem::take(&mut node.out.persists) {
                     node.installed += usize::from(persist.snapshot.is_some());
+                    for entry in &persist.entries {
+                        let payload = [&entry.head[..], &entry.data].concat();
+                        node.logged.insert(entry.index, payload.into());
+                    }
                     node.bucket.persisted(id, persist.number);
+                    persisted = true;
+                }
+                for (id, fetch) in std::mem::take(&mut node.out.fetches) {
+                    let is_there = node.covered.last() < Some(&fetch.low);
+                    let read = node.logged.range(fetch.low..fetch.high).filter(|_| is_there);
+                    let read: Vec<_> = read.map(|(index, entry)| (*index, entry.clone())).collect();
+                    node.bucket.fetched(id, fetch, &read, &mut node.out);
                     persisted = true;
                 }
                 let said = node.out.raft.drain(..);
