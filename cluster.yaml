@@ -61,7 +61,8 @@ tables:
 #   election_timeout: 600ms
 #   heartbeat: 100ms
 #   segment: 64MiB          # a file of the log, allocated in steps
-#   snapshot_after: 256MiB  # of new log on a node: snapshots are made, and what they hold is dropped
+#   snapshot_after: 256MiB  # of new log on a node: snapshots are made, and what they hold is dropped;
+#                           # with more data than that, the log grows to once or twice the data
 #   retain: 16MiB           # log kept in memory (by followers four times that), for replicas that
 #                           # were away for a moment; the others are served from the log on disk
 

@@ -24,7 +24,7 @@ use crate::actors::book::Book;
 use crate::actors::coordinator;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::local::{Local, Setup};
-use crate::actors::log::{Fetched, Link, Persisted};
+use crate::actors::log::{Fetched, Link, Persisted, Pinned};
 use crate::actors::peer::{self, Convey};
 use crate::actors::pulse;
 use crate::actors::session;
@@ -417,6 +417,9 @@ impl Handler<Archived> for Bucket {
 
     fn handle(&mut self, Archived(partition, news): Archived, _: &mut Context<Self>) {
         let now = self.now();
+        if let (Some(log), Some(bytes)) = (&self.log, news.snapshot_bytes()) {
+            log.note_snapshot(partition, bytes);
+        }
         self.core.archived(partition, news, now, &mut self.out);
     }
 }
@@ -462,6 +465,19 @@ impl Handler<Snapshot> for Bucket {
 
     fn handle(&mut self, Snapshot(partition): Snapshot, _: &mut Context<Self>) {
         self.core.snapshot(partition, &mut self.out);
+    }
+}
+
+impl Handler<Pinned> for Bucket {
+    type Result = ();
+
+    fn handle(&mut self, Pinned(holders): Pinned, _: &mut Context<Self>) {
+        for id in holders {
+            // Where nothing was applied since the last snapshot, another one sets nothing free.
+            if self.core.partition(id).is_some_and(|one| one.log_since_snapshot() > 0) {
+                self.core.snapshot(id, &mut self.out);
+            }
+        }
     }
 }
 

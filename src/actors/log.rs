@@ -11,7 +11,7 @@
 //! nothing after it will be.
 
 use crate::actors::archive::{self, Archive};
-use crate::actors::bucket::{self, Bucket};
+use crate::actors::bucket::Bucket;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::config::Durability;
 use crate::consensus::{Fetch, Persist};
@@ -20,6 +20,7 @@ use crate::ids::{Incarnation, LastSeen, NodeId, PartitionId};
 use crate::memory::{self, Calm};
 use crate::metrics::LogCounts;
 use crate::partition::record::must_sync;
+use crate::storage::log::Collected;
 use crate::storage::{Directory, Records, SegmentLog};
 use actix::fut::ActorFuture;
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult};
@@ -36,7 +37,8 @@ use tokio::time::Instant;
 /// How often what no client waits for is synced: the durability `interval` promises a second.
 const SYNC_EVERY: Duration = Duration::from_millis(900);
 
-/// How often old segments are looked through.
+/// How often old segments are looked through, and whenever a new one begins. A log that was brought
+/// nothing for so long is at rest.
 const COLLECT_EVERY: Duration = Duration::from_secs(2);
 
 /// A segment is dropped so long after the one before: a snapshot sets many free at once, and each
@@ -74,8 +76,10 @@ pub struct Log {
     reads: VecDeque<Read>,
     /// The directory says that everything is synced: nothing is written any more.
     finished: bool,
-    /// A log that is longer asks for snapshots of what keeps it from being collected.
-    bytes_max: u64,
+    /// When a Bucket last brought records.
+    appended: Instant,
+    /// The segment that was written to at the last collection.
+    collected_in: u32,
     counts: Arc<LogCounts>,
     calm: Calm,
     epoch: Instant,
@@ -155,6 +159,16 @@ pub struct Fetched {
     pub entries: Vec<(u64, Bytes)>,
 }
 
+/// A partition has a new snapshot, of so many bytes.
+#[derive(Message)]
+#[rtype(result = "()")]
+struct SnapshotMade(PartitionId, u64);
+
+/// The log is too long, and snapshots of these partitions set its oldest segment free.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Pinned(pub Vec<PartitionId>);
+
 /// The node's Buckets and its Archive.
 #[derive(Message)]
 #[rtype(result = "()")]
@@ -214,19 +228,17 @@ pub struct Settle {
 pub struct Finish;
 
 impl Log {
-    /// The log and the directory around it, as they were opened. Once it is longer than
-    /// `bytes_max`, it asks for a snapshot of the partition that needs most of its beginning.
+    /// The log and the directory around it, as they were opened.
     pub fn new(
         log: SegmentLog,
         directory: Directory,
-        bytes_max: u64,
         counts: Arc<LogCounts>,
         stop: Stop,
         failpoint: Failpoint,
     ) -> Log {
         let (buckets, waiting) = (Vec::new(), Vec::new());
         let records = Records::default();
-        let urgent = false;
+        let (urgent, collected_in) = (false, log.newest());
         Log {
             log,
             directory,
@@ -237,7 +249,8 @@ impl Log {
             urgent,
             reads: VecDeque::new(),
             finished: false,
-            bytes_max,
+            appended: Instant::now(),
+            collected_in,
             counts,
             calm: Calm::default(),
             epoch: Instant::now(),
@@ -321,35 +334,42 @@ impl Log {
     }
 
     /// Drops the oldest segment if no group needs it, else has a snapshot made of those that do once
-    /// the log is too long.
-    fn collect(&mut self, ctx: &mut Context<Self>) {
+    /// the log is too long. Tells whether there may be more to do.
+    fn collect(&mut self) -> bool {
         if self.finished {
-            return;
+            return false;
         }
-        let noted =
-            self.log.collect().and_then(|collected| self.note_segment().map(|()| collected));
-        let collected = match noted {
-            Ok(collected) => collected,
-            Err(error) => return (self.stop)(&error.to_string()),
+        let is_busy = self.appended.elapsed() < COLLECT_EVERY;
+        let collected = match is_busy && self.log.may_put_off_collecting() {
+            true => Ok(Collected::default()),
+            false => self.log.collect(),
         };
-        let is_long = self.log.usage().written > self.bytes_max;
-        if let Some((holder, _)) = collected.held_by.first()
-            && is_long
-        {
-            let snapshot = bucket::Snapshot(*holder);
-            self.buckets.iter().for_each(|bucket| bucket.do_send(snapshot));
+        self.collected_in = self.log.newest();
+        let noted = collected.and_then(|collected| self.note_segment().map(|()| collected));
+        let Ok(collected) = noted.map_err(|error| (self.stop)(&error.to_string())) else {
+            return false;
+        };
+        let is_long = self.log.is_long();
+        if is_long && !collected.held_by.is_empty() {
+            let holders = || collected.held_by.iter().map(|(holder, _)| *holder).collect();
+            self.buckets.iter().for_each(|bucket| bucket.do_send(Pinned(holders())));
         }
         if let Some(archive) = &self.archive {
             archive.do_send(archive::Collected { left: collected.left, is_long });
         }
         self.count();
+        collected.dropped || collected.copied > 0
+    }
+
+    /// Regular upkeep: collects, and gives memory back at a calm moment.
+    fn tend(&mut self, ctx: &mut Context<Self>) {
+        let pause = if self.collect() { DROP_EVERY } else { COLLECT_EVERY };
         let mono = self.epoch.elapsed().as_millis() as u64;
         let busy = |log: &Log| log.log.usage().batches;
         if self.calm.is_due(mono, false) && self.calm.look(mono, busy(self), false) {
             memory::give_back();
         }
-        let pause = if collected.dropped { DROP_EVERY } else { COLLECT_EVERY };
-        ctx.run_later(pause, Log::collect);
+        ctx.run_later(pause, Log::tend);
     }
 
     fn sync(&mut self) {
@@ -368,7 +388,7 @@ impl Actor for Log {
         ctx.set_mailbox_capacity(MAILBOX);
         self.count();
         ctx.run_interval(SYNC_EVERY, |log, _| log.sync());
-        ctx.run_later(COLLECT_EVERY, Log::collect);
+        ctx.run_later(COLLECT_EVERY, Log::tend);
         ctx.spawn(Drained);
     }
 }
@@ -388,6 +408,10 @@ impl ActorFuture<Log> for Drained {
         match log.reads.is_empty() {
             true => log.flush(),
             false => log.flush_and_read(),
+        }
+        // The spare segment is used up.
+        if log.log.newest() != log.collected_in {
+            log.collect();
         }
         if !log.reads.is_empty() {
             task.waker().wake_by_ref();
@@ -414,6 +438,7 @@ impl Handler<Append> for Log {
             records.clear();
         }
         self.urgent |= sync;
+        self.appended = Instant::now();
         if let Some(waiting) = self.waiting.get_mut(bucket) {
             if waiting.spares.len() < SPARES_MAX {
                 waiting.spares.push(records);
@@ -428,6 +453,14 @@ impl Handler<Read> for Log {
 
     fn handle(&mut self, read: Read, _: &mut Context<Self>) {
         self.reads.push_back(read);
+    }
+}
+
+impl Handler<SnapshotMade> for Log {
+    type Result = ();
+
+    fn handle(&mut self, SnapshotMade(partition, bytes): SnapshotMade, _: &mut Context<Self>) {
+        self.log.note_snapshot(partition, bytes);
     }
 }
 
@@ -603,6 +636,11 @@ impl Link {
         self.log.do_send(append);
     }
 
+    /// Tells the length of a partition's new snapshot.
+    pub fn note_snapshot(&self, partition: PartitionId, bytes: u64) {
+        self.log.do_send(SnapshotMade(partition, bytes));
+    }
+
     /// Asks for entries that have left memory. Each fetch is answered by [`Fetched`].
     pub fn fetch(&self, fetches: &mut Vec<(PartitionId, Fetch)>) {
         for (partition, fetch) in fetches.drain(..) {
@@ -634,8 +672,7 @@ mod tests {
         let (log, _) = SegmentLog::open(RealDisk, &directory.log_dir(), options).expect("a log");
         directory.mark_running("boot", Millis(1), []).expect("marked");
         let stop: Stop = |why| panic!("{why}");
-        let mut log =
-            Log::new(log, directory, u64::MAX, Arc::default(), stop, Failpoint::default());
+        let mut log = Log::new(log, directory, Arc::default(), stop, Failpoint::default());
         log.waiting = vec![Waiting::default()];
         let mut ctx = Context::new();
         let append = |number| {

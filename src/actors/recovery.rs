@@ -85,6 +85,7 @@ fn open_as_it_is(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Re
         segment_bytes: timing.segment,
         step_bytes: STEP_BYTES.min(timing.segment),
         retain_bytes: timing.retain,
+        long_bytes: timing.snapshot_after + timing.retain,
         direct: relaxed(config, &placement, node).next().is_none(),
         newest: directory.segment(),
         synced: Some(directory.synced_file()),
@@ -92,6 +93,7 @@ fn open_as_it_is(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Re
     };
     let (mut log, found) = SegmentLog::open(RealDisk, &directory.log_dir(), options)?;
     match_up(&latest, &found.groups, &mut log, &directory.snapshots_dir())?;
+    latest.iter().for_each(|(id, snapshot)| log.note_snapshot(*id, snapshot.bytes));
     directory.mark_segment(log.newest())?;
     if directory.went_down(boot) {
         // A sole replica may have acknowledged what it has lost, and copies elsewhere have heard of it.

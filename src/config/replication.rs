@@ -18,7 +18,7 @@ pub struct Replication {
     /// Bytes of one file of the log, which is allocated in steps: 64 MiB.
     pub segment: u64,
     /// Bytes that a node's log grows by until snapshots are made and the log behind them is
-    /// collected: 256 MiB.
+    /// collected: 256 MiB. A log may always grow as long as its snapshots are.
     pub snapshot_after: u64,
     /// Bytes of log that stay in memory though every replica has them (followers keep four times
     /// that), so that one which was away for a moment catches up from memory: 16 MiB.

@@ -27,10 +27,6 @@ pub const PIECE_BYTES: usize = 256 << 10;
 /// Pieces that are copied and not written.
 pub const PIECES_MAX: u32 = 3;
 
-/// A snapshot is worth making once the log behind it has this part of the last one's length, however
-/// little log is allowed: a large partition is not written anew for every small change.
-const WORTH_PART: u64 = 4;
-
 /// A log that weighs so many times what is alive, and so many bytes at least, is not worth keeping
 /// however much log is allowed: a snapshot is made, no more often than this.
 const IDLE_LOG_PART: u64 = 4;
@@ -88,6 +84,17 @@ pub enum FromArchive<M> {
     },
     /// A snapshot has come from the leader and is durable here.
     Arrived(Box<Arrived<M>>),
+}
+
+impl<M> FromArchive<M> {
+    /// The length of the partition's newest snapshot, if that is the news.
+    pub fn snapshot_bytes(&self) -> Option<u64> {
+        match self {
+            FromArchive::Durable { bytes } => Some(*bytes),
+            FromArchive::Arrived(arrived) => Some(arrived.bytes),
+            _ => None,
+        }
+    }
 }
 
 /// A snapshot from the leader.
@@ -174,10 +181,11 @@ impl<M: Machine> Partition<M> {
         self.snapshots.since
     }
 
-    /// Whether the log has grown by so many bytes, or by as many as are worth a snapshot, since the
-    /// last one; or is little but history. Where memory is scarce history does not wait.
+    /// Whether the log has grown by so many bytes since the last snapshot, and by as many as that
+    /// has; or is little but history. Where memory is scarce history does not wait.
     pub fn snapshot_is_due(&self, after: u64, mono: u64, scarce: bool) -> bool {
-        let worth = self.snapshots.bytes / WORTH_PART;
+        // However little log is allowed, snapshots write no more than the log does.
+        let worth = self.snapshots.bytes;
         self.journal.is_some()
             && (self.snapshots.since >= after.max(worth).max(1)
                 || self.log_is_history(mono, scarce))

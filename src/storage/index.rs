@@ -1,18 +1,26 @@
 //! Where everything that still counts lies in the log.
 //!
-//! One [`Place`] of eight bytes for each entry. It answers two questions: what must be copied before
+//! One [`Place`] of twelve bytes for each entry. It answers two questions: what must be copied before
 //! a segment may go, and where a follower that fell behind finds its entries. What it does with a
 //! record is what recovery does with it: both end in the same few lines.
 
-use super::record::{Kind, Record};
+use super::record::{Kind, RECORD_HEADER, Record};
 use crate::ids::PartitionId;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Where a record starts.
+/// Where a record lies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place {
     pub(super) segment: u32,
     pub(super) offset: u32,
+    /// Its length, header included.
+    pub(super) bytes: u32,
+}
+
+impl Place {
+    pub(super) fn of(record: &Record<'_>, segment: u32, offset: u32) -> Place {
+        Place { segment, offset, bytes: (RECORD_HEADER + record.payload.len()) as u32 }
+    }
 }
 
 /// All groups of a node's log.
@@ -35,6 +43,8 @@ pub(super) struct Group {
     first: u64,
     /// The entries from `first` on, without a hole.
     entries: VecDeque<Place>,
+    /// No later entry was copied forward, so later ones lie in the order of their indexes.
+    last_kept: u64,
     /// Entries that do not adjoin those. There are some only while the log is being read: one that
     /// was copied forward stands behind those that follow it. Where they lie a record alone says, so
     /// they take room by their number and not by their indexes.
@@ -77,7 +87,10 @@ impl Index {
     /// All places in this segment that still count, in no particular order.
     pub(super) fn needed_in(&self, segment: u32) -> impl Iterator<Item = (PartitionId, Place)> {
         self.groups().flat_map(move |(id, group)| {
-            let entries = group.needed().map(|(_, place)| place);
+            let entries = group.needed().take_while(move |(index, place)| {
+                *index <= group.last_kept || place.segment <= segment
+            });
+            let entries = entries.map(|(_, place)| place);
             let places = group.state.into_iter().chain(group.mark).chain(entries);
             places.filter(move |place| place.segment == segment).map(move |place| (id, place))
         })
@@ -87,9 +100,12 @@ impl Index {
     pub(super) fn forget(&mut self, segment: u32) {
         for group in self.groups.values_mut() {
             let covered = group.covered_entries();
-            let mut gone = group.entries.iter().take(covered);
-            let gone = gone.rposition(|place| place.segment <= segment);
-            group.forget_first(gone.map_or(0, |n| n + 1));
+            let gone = group.entries.iter().take(covered).zip(group.first..);
+            let gone = gone
+                .take_while(|(place, index)| *index <= group.last_kept || place.segment <= segment);
+            let last = gone.filter(|(place, _)| place.segment <= segment).last();
+            let count = last.map_or(0, |(_, index)| index + 1 - group.first);
+            group.forget_first(count as usize);
         }
     }
 }
@@ -100,6 +116,15 @@ impl Group {
         let covered = self.covered_entries();
         let first = self.first + covered as u64;
         (first..).zip(self.entries.range(covered..).copied())
+    }
+
+    /// Whether the entries that are not covered take more than so many bytes.
+    pub(super) fn needs_more_than(&self, bytes: u64) -> bool {
+        let mut sum = 0;
+        self.needed().any(|(_, place)| {
+            sum += u64::from(place.bytes);
+            sum > bytes
+        })
     }
 
     /// Term and vote.
@@ -181,7 +206,10 @@ impl Group {
                 self.truncate(index);
                 self.put(index, place);
             }
-            Kind::Kept => self.put(index, place),
+            Kind::Kept => {
+                self.last_kept = self.last_kept.max(index);
+                self.put(index, place);
+            }
             Kind::State => self.state = Some(place),
             Kind::Covered if index >= self.covered => {
                 if index >= self.next() {
@@ -258,7 +286,7 @@ mod tests {
     fn read(records: &[(Kind, u64)]) -> Group {
         let mut group = Group::default();
         for (at, (kind, index)) in records.iter().enumerate() {
-            let place = Place { segment: 1, offset: at as u32 };
+            let place = Place { segment: 1, offset: at as u32, bytes: 0 };
             group.apply(&record(*kind, *index), place);
         }
         group
@@ -308,7 +336,7 @@ mod tests {
             assert_eq!(read.is_some(), is_one, "{index}");
             let Some(read) = read else { continue };
             let mut group = Group::default();
-            group.apply(&read, Place { segment: 1, offset: 0 });
+            group.apply(&read, Place::of(&read, 1, 0));
             assert_eq!((group.hole(), group.next()), (None, index + 1));
         }
     }

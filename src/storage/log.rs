@@ -12,8 +12,11 @@
 //!
 //! [`SegmentLog::collect`] drops the oldest segment once nothing in it counts. A group that wrote
 //! little a long time ago would pin it for ever, so the few records that still count are copied to
-//! the log's end; where there are many, the caller is told whose they are, and a snapshot of that
-//! group sets the segment free. A dropped segment only changes its name: giving a large file's
+//! the log's end. Where there are many, the segment stays until the log is too long. Then each group
+//! takes the cheaper way: its records are copied forward too if its log is short beside its
+//! snapshot, else the caller is told that a snapshot of it is due.
+//!
+//! A dropped segment only changes its name: giving a large file's
 //! blocks back takes the file system longer than ten syncs, so that is left to a thread that has
 //! time ([`remove_dropped`]).
 //!
@@ -48,6 +51,8 @@ pub struct Options {
     /// How many bytes of segments are kept though nothing needs them, for followers that fell
     /// behind. (The files' lengths, not what was written to them: restarts leave short segments.)
     pub retain_bytes: u64,
+    /// A log of more bytes is too long, unless its snapshots are large ([`SegmentLog::is_long`]).
+    pub long_bytes: u64,
     /// Whether batches go past the page cache, where the file system has a way: cheaper where each
     /// is synced, dearer where many are written between two syncs.
     pub direct: bool,
@@ -64,7 +69,16 @@ impl Options {
         let segment_bytes = 64 << 20;
         let retain_bytes = 3 * segment_bytes;
         let (step_bytes, direct) = (4 << 20, true);
-        Options { owner, segment_bytes, step_bytes, retain_bytes, direct, newest: 0, synced: None }
+        Options {
+            owner,
+            segment_bytes,
+            step_bytes,
+            retain_bytes,
+            long_bytes: u64::MAX,
+            direct,
+            newest: 0,
+            synced: None,
+        }
     }
 }
 
@@ -94,12 +108,12 @@ pub struct Usage {
 pub struct Collected {
     /// Whether a segment was dropped: there may be more to drop.
     pub dropped: bool,
-    /// How many records were copied to the log's end.
+    /// How many records were copied to the log's end. If any were, there may be more to do.
     pub copied: usize,
     /// What the dropped segment has become, unless it is used again: for [`remove_dropped`].
     pub left: Option<PathBuf>,
-    /// The groups that keep the oldest segment from being dropped, each with how many records it
-    /// needs of it: most first. A snapshot of the first of them helps.
+    /// The fewest groups whose snapshots set the oldest segment free, each with the bytes that it
+    /// needs of it: most first.
     pub held_by: Vec<(PartitionId, usize)>,
 }
 
@@ -125,6 +139,10 @@ pub struct SegmentLog<D: Disk = RealDisk> {
     /// through it again would come to the same.
     held_by: Option<Vec<(PartitionId, usize)>>,
     index: Index,
+    /// The length of each group's snapshot.
+    snapshots: BTreeMap<PartitionId, u64>,
+    /// Whether a dropped segment waits to become the next one.
+    has_spare: bool,
     /// The current segment once more, to be written to past the page cache.
     direct: Option<D::File>,
     /// The bytes of the batch being written.
@@ -136,6 +154,17 @@ pub struct SegmentLog<D: Disk = RealDisk> {
 
 /// The segment that is written to is looked through once this part of it is full.
 const CURRENT_PART: u64 = 4;
+
+/// This part of a segment is copied forward at a time.
+const COPIED_PART: u64 = 16;
+
+/// A log may be so many times as long as its snapshots. The snapshots that its length asks for then
+/// write half as much as the log does, at most.
+const LOG_PER_SNAPSHOTS: u64 = 2;
+
+/// A group's log is copied forward while it is this part of its snapshot at most. Not up to the
+/// whole: a snapshot is written once, a copy each time that the log comes round.
+const CHEAP_PART: u64 = 4;
 
 /// A dropped segment, or one in the making: what the next segment is made of.
 const SPARE: &str = "spare";
@@ -180,6 +209,8 @@ impl<D: Disk> SegmentLog<D> {
             synced: 0,
             noted,
             index: reading.index,
+            snapshots: BTreeMap::new(),
+            has_spare: false,
             direct: None,
             frame: Frame::default(),
             broken: None,
@@ -234,12 +265,35 @@ impl<D: Disk> SegmentLog<D> {
         self.sync()
     }
 
+    /// A group's newest snapshot has so many bytes: about what another one would cost.
+    pub fn note_snapshot(&mut self, group: PartitionId, bytes: u64) {
+        self.snapshots.insert(group, bytes);
+        self.held_by = None;
+    }
+
+    /// Whether the log is so long that its oldest segment is worth snapshots and copies.
+    pub fn is_long(&self) -> bool {
+        self.usage().written > self.options.long_bytes.max(self.allowed_by_snapshots())
+    }
+
+    /// Whether a log that goes on being written to is better not collected now. Snapshots set many
+    /// segments free at once. Dropped one for each new one, all of them are used again; dropped
+    /// together, as many new ones have to be filled with zeros.
+    pub fn may_put_off_collecting(&self) -> bool {
+        self.has_spare && self.usage().written <= self.allowed_by_snapshots()
+    }
+
+    fn allowed_by_snapshots(&self) -> u64 {
+        LOG_PER_SNAPSHOTS * self.snapshots.values().sum::<u64>()
+    }
+
     /// Drops the oldest segment if nothing needs it and the log is longer than
     /// [`Options::retain_bytes`]. Records in it that still count are copied forward if they are few
     /// (a sixteenth of a segment at most). The segment that is written to is no exception once a
     /// part of it is full of what is not needed: a log at rest is short.
     ///
-    /// One segment a call: writes wait for this too.
+    /// In a log that is too long more is copied, if no snapshot is the cheaper way. One segment a
+    /// call, and one sixteenth: writes wait for this too.
     pub fn collect(&mut self) -> Result<Collected> {
         self.usable()?;
         let mut collected = Collected::default();
@@ -249,15 +303,31 @@ impl<D: Disk> SegmentLog<D> {
         if is_current && is_short || self.usage().bytes <= self.options.retain_bytes {
             return Ok(collected);
         }
-        if let Some(holders) = &self.held_by {
+        // What is needed of the segment that is written to still grows.
+        let may_copy_much = self.is_long() && !is_current;
+        if let Some(holders) = &self.held_by
+            && !(holders.is_empty() && may_copy_much)
+        {
             collected.held_by.clone_from(holders);
             return Ok(collected);
         }
-        let Some(records) = self.still_needed(number)? else {
-            collected.held_by = self.holders(number);
-            self.held_by = Some(collected.held_by.clone());
+        let needed: Vec<(PartitionId, Place)> = self.index.needed_in(number).collect();
+        let bytes: usize = needed.iter().map(|(_, place)| place.bytes as usize).sum();
+        let is_much = bytes > self.copied_bytes_max();
+        if is_much && self.held_by.is_none() {
+            collected.held_by = self.holders(&needed);
+            self.held_by = (!is_current).then(|| collected.held_by.clone());
+            if !(collected.held_by.is_empty() && may_copy_much) {
+                return Ok(collected);
+            }
+        }
+        let records = self.copy_some(number, needed)?;
+        collected.copied = records.len();
+        self.usage.copied += records.bytes() as u64;
+        if is_much {
+            self.append(records.as_bytes(), records.len() as u32)?;
             return Ok(collected);
-        };
+        }
         if is_current {
             self.leave_current()?;
         }
@@ -269,8 +339,7 @@ impl<D: Disk> SegmentLog<D> {
         let outcome = self.drop_segment(number, !is_current);
         collected.left = self.or_break(outcome)?;
         collected.dropped = true;
-        collected.copied = records.len();
-        self.usage.copied += records.bytes() as u64;
+        self.held_by = None;
         Ok(collected)
     }
 
@@ -377,7 +446,7 @@ impl<D: Disk> SegmentLog<D> {
                 self.held_by = None;
             }
             let offset = offset as u32 + (BATCH_HEADER + record.at) as u32;
-            self.index.admit(&record, Place { segment: self.current, offset });
+            self.index.admit(&record, Place::of(&record, self.current, offset));
         }
         let outcome = self.write_frame(offset - offset % BLOCK as u64);
         let outcome = outcome.map_err(|error| no_room(&self.current_path(), bytes)(error));
@@ -468,6 +537,7 @@ impl<D: Disk> SegmentLog<D> {
         }
         self.segments.insert(number, Segment { file: Some(file), end: FIRST_BATCH, length: to });
         self.current = number;
+        self.has_spare = false;
         self.synced = FIRST_BATCH;
         Ok(())
     }
@@ -484,40 +554,46 @@ impl<D: Disk> SegmentLog<D> {
         self.start_segment(end)
     }
 
-    /// The records of a segment that still count, to be written again; `None` if they are too many.
-    fn still_needed(&self, number: u32) -> Result<Option<Records>> {
-        let mut needed: Vec<(Place, PartitionId)> =
-            self.index.needed_in(number).map(|(group, place)| (place, group)).collect();
-        let bytes_max = (self.options.segment_bytes / 16) as usize;
-        if needed.len() * RECORD_HEADER > bytes_max {
-            return Ok(None);
-        }
-        needed.sort_unstable();
+    fn copied_bytes_max(&self) -> usize {
+        (self.options.segment_bytes / COPIED_PART) as usize
+    }
+
+    /// The first of these records of a segment, to be written again: as many as are copied at a time.
+    fn copy_some(&self, number: u32, mut needed: Vec<(PartitionId, Place)>) -> Result<Records> {
+        needed.sort_unstable_by_key(|(_, place)| *place);
         let mut records = Records::default();
         let file = self.open_segment(number)?;
-        for (place, group) in needed {
+        for (group, place) in needed {
             let bytes = self.read_record(&file, place)?;
             let Some(record) = record::read(&bytes) else {
                 unreachable!("a record that was read is whole");
             };
             debug_assert_eq!(record.group, group);
             records.keep(&record);
-            if records.bytes() > bytes_max {
-                return Ok(None);
+            if records.bytes() > self.copied_bytes_max() {
+                break;
             }
         }
-        Ok(Some(records))
+        Ok(records)
     }
 
-    /// The groups that need entries of a segment, most first.
-    fn holders(&self, number: u32) -> Vec<(PartitionId, usize)> {
-        let mut counts: BTreeMap<PartitionId, usize> = BTreeMap::new();
-        for (group, _) in self.index.needed_in(number) {
-            *counts.entry(group).or_default() += 1;
+    /// The groups whose snapshots leave of these records only what is cheap to copy, or little.
+    fn holders(&self, needed: &[(PartitionId, Place)]) -> Vec<(PartitionId, usize)> {
+        let mut bytes: BTreeMap<PartitionId, usize> = BTreeMap::new();
+        for (group, place) in needed {
+            *bytes.entry(*group).or_default() += place.bytes as usize;
         }
-        let mut counts: Vec<_> = counts.into_iter().collect();
-        counts.sort_by_key(|(group, count)| (std::cmp::Reverse(*count), *group));
-        counts
+        let is_dear = |(group, _): &(PartitionId, usize)| {
+            let cheap = self.snapshots.get(group).map_or(0, |bytes| bytes / CHEAP_PART);
+            self.index.group(*group).is_some_and(|log| log.needs_more_than(cheap))
+        };
+        let mut holders: Vec<_> = bytes.into_iter().filter(is_dear).collect();
+        holders.sort_by_key(|(group, bytes)| (std::cmp::Reverse(*bytes), *group));
+        let mut room = self.copied_bytes_max();
+        while let Some((_, bytes)) = holders.pop_if(|(_, bytes)| *bytes <= room) {
+            room -= bytes;
+        }
+        holders
     }
 
     /// Drops the oldest segment: it becomes the spare if one is to be kept, there is none and it is
@@ -534,6 +610,7 @@ impl<D: Disk> SegmentLog<D> {
         self.disk.sync_dir(&self.dir).map_err(failed("sync", &self.dir))?;
         self.usage.syncs += 1;
         self.index.forget(number);
+        self.has_spare |= is_spare;
         Ok((!is_spare).then_some(to))
     }
 
@@ -552,16 +629,8 @@ impl<D: Disk> SegmentLog<D> {
     fn read_record(&self, file: &D::File, place: Place) -> Result<Vec<u8>> {
         let path = segment::path(&self.dir, place.segment);
         let offset = u64::from(place.offset);
-        // Most records are small: one read gets header and payload.
-        let mut bytes = vec![0; READ_AHEAD];
-        let read = file.read_at(&mut bytes, offset).map_err(failed("read", &path))?;
-        bytes.truncate(read);
-        let length = RECORD_HEADER + record::payload_length(&bytes).unwrap_or_default();
-        if length > READ_AHEAD {
-            let end = offset + length as u64;
-            bytes = file.read_range(offset, end).map_err(failed("read", &path))?;
-        }
-        bytes.truncate(length);
+        let end = offset + u64::from(place.bytes);
+        let bytes = file.read_range(offset, end).map_err(failed("read", &path))?;
         match record::read(&bytes) {
             Some(_) => Ok(bytes),
             None => Err(corrupt(&path, offset, "the checksum of a record is wrong")),
@@ -574,9 +643,6 @@ fn open_file<F>(segment: &Segment<F>) -> &F {
     let Some(file) = &segment.file else { unreachable!("the current segment is open") };
     file
 }
-
-/// How much is read at once where a record starts.
-const READ_AHEAD: usize = 1024;
 
 /// Writes past the page cache, if there is a way: a disk with larger blocks, or a file system that
 /// thinks better of it, is written to through the cache for the rest of the segment.

@@ -226,7 +226,7 @@ fn apply(batch: &Batch<'_>, path: &Path, index: &mut Index) -> Result<()> {
             corrupt(path, body + at as u64, "a record makes no sense, in a batch that does")
         })?;
         let offset = (body + record.at as u64) as u32;
-        index.apply(&record, Place { segment: batch.segment, offset });
+        index.apply(&record, Place::of(&record, batch.segment, offset));
     }
     Ok(())
 }

@@ -51,8 +51,8 @@ impl Runner for Script {
                 let collected = self.log()?.collect()?;
                 let dropped = usize::from(collected.dropped);
                 writeln!(out, "{dropped} dropped, {} copied", collected.copied)?;
-                for (group, count) in collected.held_by {
-                    writeln!(out, "partition {group} needs {count}")?;
+                for (group, bytes) in collected.held_by {
+                    writeln!(out, "partition {group} needs {bytes} bytes")?;
                 }
             }
             "look" => self.look(&mut out)?,

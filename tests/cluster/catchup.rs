@@ -1,6 +1,6 @@
 //! Snapshots: what is left of a log that grew long, and how a node that was away catches up.
 
-use crate::harness::{Client, Cluster, PARTITIONS, PATIENCE, eventually};
+use crate::harness::{Client, Cluster, PARTITIONS, PATIENCE, eventually, partition_of};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -101,7 +101,11 @@ fn value(number: usize, round: usize) -> String {
 
 /// Writes `keys` keys, all acknowledged before it returns.
 fn write(client: &mut Client, keys: usize, round: usize) {
-    let numbers: Vec<usize> = (0..keys).collect();
+    write_these(client, &(0..keys).collect::<Vec<usize>>(), round);
+}
+
+/// The same for the keys of these numbers.
+fn write_these(client: &mut Client, numbers: &[usize], round: usize) {
     for numbers in numbers.chunks(50) {
         let set = |number: &usize| format!("SET key:{number} {}", value(*number, round));
         let mut waiting: Vec<String> = numbers.iter().map(set).collect();
@@ -152,6 +156,50 @@ fn writing_for_long_leaves_a_short_log_and_a_restart_finds_everything() {
         cluster.wait_log(id, &["recovered", "items of 12 partitions"]);
         check(&mut cluster.connect(id), KEYS, ROUNDS - 1);
     }
+}
+
+#[test]
+fn a_segment_that_idle_partitions_pin_is_freed_without_copying_them_all() {
+    const KEYS: usize = 1_800;
+    const BUSY: u16 = 0;
+    const PINNING: u16 = 1;
+    let of = |partition: u16| {
+        (0..KEYS).filter(move |number| partition_of(&format!("key:{number}")) == partition)
+    };
+    let mut cluster = replicated();
+    start(&mut cluster, 1..=3);
+    let mut client = cluster.connect(1);
+    write(&mut client, KEYS, 0);
+    eventually("snapshots hold everything", LONG, || {
+        client.ask(&["CLUSTER", "SNAPSHOT"]).ok()?;
+        let all = files(&data(&cluster, 1).join("snapshots")).into_iter();
+        let whole = all.filter(|(path, _)| path.extension() == Some("snapshot".as_ref()));
+        let lengths: Vec<u64> = whole.map(|(_, length)| length).collect();
+        let is_all = lengths.iter().sum::<u64>() > (KEYS * VALUE) as u64;
+        let since: u64 = figures(&cluster, 1, "since_snapshot")?.iter().sum();
+        (lengths.len() == usize::from(PARTITIONS) && is_all && since == 0).then_some(())
+    });
+    // A restart ends the snapshots that are still under way: they would hold what is written next.
+    cluster.kill(1);
+    start(&mut cluster, [1]);
+    let (mut client, before) = (cluster.connect(1), snapshots(&cluster, 1));
+    // One partition writes two thirds of what it holds and the others a tenth: none is due.
+    for partition in PINNING..PARTITIONS {
+        let count = if partition == PINNING { 100 } else { 15 };
+        write_these(&mut client, &of(partition).take(count).collect::<Vec<usize>>(), 0);
+    }
+    let pinned = newest_segment(&cluster, 1);
+    let busy: Vec<usize> = of(BUSY).collect();
+    (0..40).for_each(|_| write_these(&mut client, &busy, 0));
+    wait_dropped(&[pinned]);
+    let partition = |path: &PathBuf| path.file_name()?.to_str()?.get(..5)?.parse::<u16>().ok();
+    let mut copied: Vec<u16> =
+        before.iter().filter(|path| !path.exists()).filter_map(partition).collect();
+    copied.sort_unstable();
+    assert_eq!(copied, [BUSY, PINNING]);
+    cluster.ids().for_each(|id| cluster.kill(id));
+    start(&mut cluster, 1..=3);
+    check(&mut cluster.connect(1), KEYS, 0);
 }
 
 #[test]

@@ -381,12 +381,8 @@ impl Plan {
     /// Starts the actors that write to the disk.
     fn start_disk(&self, found: Found, counts: Arc<LogCounts>) -> (Addr<Log>, Addr<Archive>) {
         let Found { directory, log, snapshots, .. } = found;
-        let replication = &self.config.replication;
-        let log_bytes_max = replication.snapshot_after + replication.retain;
         let (Birth { stop, failpoint, .. }, hasher) = (self.birth, self.setup.hasher);
-        let log = move |_: &mut Context<Log>| {
-            Log::new(log, directory, log_bytes_max, counts, stop, failpoint)
-        };
+        let log = move |_: &mut Context<Log>| Log::new(log, directory, counts, stop, failpoint);
         let archive =
             move |_: &mut Context<Archive>| Archive::new(snapshots, hasher, stop, failpoint);
         match &self.arbiters {

@@ -307,6 +307,22 @@ fn a_snapshot_is_as_of_its_beginning_and_the_log_behind_it_goes() {
 }
 
 #[test]
+fn a_snapshot_is_not_due_before_the_log_is_as_long_as_the_last_one() {
+    let mut nodes = Nodes::new(1);
+    let set =
+        |nodes: &mut Nodes, keys| (0..keys).for_each(|key| nodes.set(key, &"x".repeat(3_000)));
+    set(&mut nodes, 100);
+    let Node { bucket, out, .. } = &mut nodes.nodes[0];
+    bucket.snapshot(PARTITION, out);
+    nodes.settle();
+    nodes.make(0, |_| ());
+    set(&mut nodes, 90);
+    assert!(!nodes.partition(0).snapshot_is_due(1, nodes.mono, false));
+    set(&mut nodes, 20);
+    assert!(nodes.partition(0).snapshot_is_due(1, nodes.mono, false));
+}
+
+#[test]
 fn a_follower_far_behind_goes_on_from_a_snapshot() {
     let mut nodes = Nodes::new(3);
     nodes.set(0, "before");

@@ -40,10 +40,10 @@ fn collect_all(log: &mut SegmentLog<FaultyDisk>, disk: &FaultyDisk) -> usize {
         if let Some(left) = &collected.left {
             remove_dropped(disk, left).expect("removed");
         }
-        if !collected.dropped {
+        if !collected.dropped && collected.copied == 0 {
             return dropped;
         }
-        dropped += 1;
+        dropped += usize::from(collected.dropped);
     }
 }
 
@@ -177,7 +177,7 @@ fn a_group_that_needs_much_of_an_old_segment_is_named() {
     let collected = log.collect().expect("collected");
     assert!(!collected.dropped);
     let names: Vec<PartitionId> = collected.held_by.iter().map(|(group, _)| *group).collect();
-    assert_eq!(names, [BUSY, IDLE]);
+    assert_eq!(names, [BUSY], "what the other needs is copied");
 
     let mut covered = Records::default();
     covered.covered(BUSY, 400);
@@ -185,6 +185,57 @@ fn a_group_that_needs_much_of_an_old_segment_is_named() {
     let collected = log.collect().expect("collected");
     assert!(collected.dropped && collected.copied == 1, "{collected:?}");
     assert_eq!(collected.held_by, []);
+}
+
+#[test]
+fn a_short_log_of_a_large_group_is_copied_in_steps_once_the_log_is_long() {
+    let disk = FaultyDisk::new(1);
+    let (mut log, _) = open(&disk).expect("a log");
+    log.options.long_bytes = 0;
+    log.note_snapshot(IDLE, 50_000);
+    for index in 1..=40 {
+        log.write(&entry(IDLE, index, &[index as u8; 200])).expect("written");
+    }
+    let written = log.read_entries(IDLE, 1, 41, usize::MAX).expect("read");
+    log.sync().expect("synced");
+    let mut steps = 0;
+    for index in 1..=400 {
+        let mut records = entry(BUSY, index, &[7; 1_000]);
+        records.covered(BUSY, index);
+        log.write(&records).expect("written");
+        let is_long = log.is_long();
+        let collected = log.collect().expect("collected");
+        assert!(collected.held_by.is_empty() && collected.copied <= 5, "{collected:?}");
+        if collected.copied > 0 && !collected.dropped {
+            assert!(is_long);
+            steps += 1;
+            let after = disk.copy(index);
+            after.cut_power();
+            assert_eq!(open(&after).expect("a log").1.groups[&IDLE].entries, written);
+        }
+    }
+    let usage = log.usage();
+    assert!(steps > 20 && usage.written < 130_000, "{steps} steps, {usage:?}");
+    assert_eq!(log.read_entries(IDLE, 1, 41, usize::MAX).expect("read"), written);
+}
+
+#[test]
+fn segments_that_are_set_free_together_are_all_used_again() {
+    let disk = FaultyDisk::new(1);
+    let (mut log, _) = open(&disk).expect("a log");
+    log.note_snapshot(BUSY, 200_000);
+    for index in 1..=2_000 {
+        let mut records = entry(BUSY, index, &[7; 1_000]);
+        if index % 200 == 0 {
+            records.covered(BUSY, index);
+        }
+        log.write(&records).expect("written");
+        if !log.may_put_off_collecting() {
+            log.collect().expect("collected");
+        }
+    }
+    let usage = log.usage();
+    assert!(usage.preallocated * 5 < usage.appended && usage.written < 400_000, "{usage:?}");
 }
 
 #[test]
