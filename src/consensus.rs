@@ -23,7 +23,8 @@
 //! a follower's acknowledgement, and whatever else depends on its disk, is held here until
 //! [`Group::persisted`] says that what it depends on is durable. So the caller sends all that it is
 //! given. What needs no disk does not wait for it, unless something before it does: readies are
-//! persisted in order.
+//! persisted in order. A leader's disk counts like any other: what a majority of followers has is
+//! applied while its own sync is under way.
 //!
 //! **What is logged.** Term and vote when they change, and entries; never the commit index, which is
 //! found again by the next leader. One thing hangs on it: a configuration takes effect once it is
@@ -176,6 +177,12 @@ pub struct Group {
     unsynced_bytes_max: u64,
     /// Bytes of entries that the disk has not got yet.
     unsynced_bytes: u64,
+    /// The last entry that was brought out to be applied.
+    brought_out: u64,
+    /// The last one that the raft crate has brought out, which waits for this replica's disk.
+    brought_out_by_raft: u64,
+    /// The last one that is applied. The raft crate hears of it once it has brought it out itself.
+    applied: u64,
     /// Leadership was offered to another because of the disk.
     yields: bool,
     /// The latest moment that was told.
@@ -270,7 +277,7 @@ impl Group {
 
     /// What is applied.
     pub fn applied_index(&self) -> u64 {
-        self.raw.raft.raft_log.applied
+        self.applied
     }
 
     /// The bytes of the entries in memory.
@@ -357,9 +364,9 @@ impl Group {
     }
 
     /// Lets go of the oldest entries up to `to`, but for the newest that weigh `retain` bytes. The
-    /// raft crate still looks at what is not persisted here.
+    /// raft crate still looks at what it does not know to be applied.
     fn keep(&mut self, to: u64, retain: u64) {
-        let to = to.min(self.raw.raft.raft_log.persisted);
+        let to = to.min(self.raw.raft.raft_log.applied);
         self.raw.mut_store().compact(to, retain);
     }
 

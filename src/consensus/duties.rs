@@ -12,6 +12,10 @@ use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType};
 use raft::{Ready, StateRole};
 
+/// A leader applies ahead of its disk while no more than this part of what a follower may have
+/// unsynced waits for it. Beyond that its clients wait too, so that the disk keeps up.
+const AHEAD_PART: u64 = 4;
+
 /// A ready whose messages wait for the disk.
 pub(super) struct HeldReady {
     pub(super) number: u64,
@@ -37,6 +41,7 @@ impl Group {
             let ready = self.raw.ready();
             self.handle(ready, out);
         }
+        self.commit_ahead(out);
         out.fetches.append(&mut self.fetches.asked);
         out.wants_snapshot.extend(self.raw.mut_store().take_wanted().into_iter().map(ReplicaId));
         let change = Change { role: self.role(), term: self.term(), leader: self.leader() };
@@ -52,6 +57,27 @@ impl Group {
             || !self.fetches.asked.is_empty()
             || self.raw.store().has_wanted()
             || self.raw.has_ready()
+    }
+
+    /// Brings out what followers have committed without this leader's disk (Ongaro 2014, 10.2.1).
+    /// The raft crate counts the leader only once it has synced, so these entries are on the disks of
+    /// a majority. A change of members waits for the crate, and so does what follows it.
+    fn commit_ahead(&mut self, out: &mut Output) {
+        let committed = self.commit_index();
+        if committed <= self.brought_out
+            || self.unsynced_bytes > self.unsynced_bytes_max / AHEAD_PART
+            || !self.is_serving()
+        {
+            return;
+        }
+        for entry in self.raw.store().since(self.brought_out + 1) {
+            let Entry { index, term, entry_type, .. } = *entry;
+            if index > committed || entry_type != EntryType::EntryNormal {
+                break;
+            }
+            out.committed.push(Committed { index, term, data: entry.data.clone() });
+            self.brought_out = index;
+        }
     }
 
     fn handle(&mut self, mut ready: Ready, out: &mut Output) {
@@ -100,8 +126,13 @@ impl Group {
             out.confirmed = confirmed.max(out.confirmed);
         }
         for entry in committed {
-            self.commit(entry, out);
+            self.brought_out_by_raft = entry.index;
+            if entry.index > self.brought_out {
+                self.brought_out = entry.index;
+                self.commit(entry, out);
+            }
         }
+        self.tell_applied();
         self.settle();
     }
 
@@ -180,6 +211,8 @@ impl Group {
             self.raw.on_persist_ready(last);
         }
         if let Some(index) = installed {
+            self.brought_out_by_raft = self.brought_out_by_raft.max(index);
+            self.brought_out = self.brought_out.max(index);
             self.applied(index);
         }
         self.settle();
@@ -190,11 +223,22 @@ impl Group {
         if index <= self.applied_index() {
             return;
         }
-        self.raw.advance_apply_to(index);
+        self.applied = index;
         while self.members_ahead.front().is_some_and(|(at, _)| *at <= index) {
             let Some((_, members)) = self.members_ahead.pop_front() else { break };
             self.members = members;
         }
+        self.tell_applied();
+    }
+
+    /// Tells the raft crate what is applied, as far as it can take it: it dies of an entry that is
+    /// applied before it is persisted.
+    fn tell_applied(&mut self) {
+        let index = self.applied.min(self.brought_out_by_raft);
+        if index <= self.raw.raft.raft_log.applied {
+            return;
+        }
+        self.raw.advance_apply_to(index);
         self.let_go();
         self.settle();
         self.conclude();

@@ -331,11 +331,44 @@ fn appends_leave_beside_the_sync_and_acknowledgements_after_it() {
     assert!(cluster.data(1).is_empty());
     cluster.replica(3).sync();
     cluster.settle();
-    // Neither can the leader apply what its disk may lose.
-    assert!(cluster.data(1).is_empty());
+    assert_eq!(cluster.data(1), [b"a"]);
+    // Its own sync does not bring the entry out again.
     cluster.replica(1).sync();
     cluster.settle();
     assert_eq!(cluster.data(1), [b"a"]);
+}
+
+#[test]
+fn what_a_leader_applied_ahead_of_its_disk_survives_the_power_of_all() {
+    let mut cluster = Cluster::led(3);
+    cluster.replica(1).holds_disk = true;
+    write(&mut cluster, 1, b"a");
+    assert_eq!(cluster.data(1), [b"a"]);
+    (1..=3).for_each(|node| cluster.restart(node));
+    cluster.replica(1).holds_disk = false;
+    cluster.isolate(2);
+    assert!(cluster.run_until(5_000, |c| c.data(1) == [b"a"]));
+    assert_eq!(cluster.leader(), Some(3));
+}
+
+#[test]
+fn a_leader_is_ahead_of_its_disk_by_few_bytes_and_no_change_of_members() {
+    let mut cluster = Cluster::led(3);
+    cluster[1].unsynced_bytes_max = 4_000;
+    cluster.replica(1).holds_disk = true;
+    for _ in 0..20 {
+        write(&mut cluster, 1, &[7; 100]);
+    }
+    assert_eq!(cluster.data(1).len(), 10);
+    cluster.replica(1).sync();
+    cluster.settle();
+    cluster[1].change(MemberChange::AddLearner(replica_id(4))).unwrap();
+    write(&mut cluster, 1, b"behind the change");
+    assert_eq!(cluster.data(1).len(), 20);
+    cluster.replica(1).sync();
+    cluster.settle();
+    assert_eq!(cluster.data(1).len(), 21);
+    assert!(cluster[1].members().contains(replica_id(4)));
 }
 
 #[test]

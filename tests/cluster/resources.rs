@@ -163,10 +163,11 @@ fn a_node_whose_disk_hangs_leads_nothing() {
     assert_eq!(client.say(&format!("SET {key} before")), "OK");
 
     cluster.write("hangs", "");
+    // Writes are acknowledged before that too: the other two disks are a majority.
     eventually("another node leads", PATIENCE, || {
-        (client.say(&format!("SET {key} meanwhile")) == "OK").then_some(())
+        let has_moved = cluster.leader_now(&key, 2).is_some_and(|leader| leader != 1);
+        (client.say(&format!("SET {key} meanwhile")) == "OK" && has_moved).then_some(())
     });
-    assert_ne!(cluster.leader_now(&key, 2), Some(1));
     assert_eq!(client.say(&format!("GET {key}")), "\"meanwhile\"");
     // What does not concern the disk goes on, through the node itself too.
     assert_eq!(cluster.connect(1).say(&format!("GET {key}")), "\"meanwhile\"");
