@@ -4,6 +4,7 @@
 //! no thread. The Bucket also gives its Sessions what they share ([`Local`]).
 
 mod copies;
+mod linger;
 mod messages;
 mod moves;
 mod quorum;
@@ -18,6 +19,7 @@ pub use self::messages::{
 pub use self::moves::Move;
 pub use self::report::{PartitionReport, Report};
 
+use self::linger::Linger;
 use self::moves::Moves;
 use self::quorum::{Consultations, Partly};
 use crate::actors::book::Book;
@@ -266,7 +268,7 @@ fn carry_raft(book: &Book, messages: &mut Vec<(NodeId, PartitionId, Bytes)>) {
 }
 
 /// Polled by the context once the mailbox is empty.
-struct Drained;
+struct Drained(Linger);
 
 impl ActorFuture<Bucket> for Drained {
     type Output = ();
@@ -275,9 +277,11 @@ impl ActorFuture<Bucket> for Drained {
         self: Pin<&mut Self>,
         bucket: &mut Bucket,
         _: &mut Context<Bucket>,
-        _: &mut std::task::Context<'_>,
+        task: &mut std::task::Context<'_>,
     ) -> Poll<()> {
-        bucket.flush();
+        if !self.get_mut().0.waits(bucket.core.has_open_entry(), task) {
+            bucket.flush();
+        }
         Poll::Pending
     }
 }
@@ -306,7 +310,7 @@ impl Actor for Bucket {
             }
         });
         // Last: what the intervals brought is flushed with the rest.
-        ctx.spawn(Drained);
+        ctx.spawn(Drained(Linger::default()));
     }
 }
 

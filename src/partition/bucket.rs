@@ -606,6 +606,12 @@ impl<M: Machine> Bucket<M> {
         }
     }
 
+    /// Whether the next flush proposes anything.
+    pub fn has_open_entry(&self) -> bool {
+        let mut journals = self.dirty.iter().filter_map(|id| self.partition(*id)?.journal());
+        journals.any(|journal| journal.has_open_entry())
+    }
+
     /// Passes on what a turn brought.
     fn finish(&mut self, id: PartitionId, turn: &mut Turn, out: &mut Outbox) {
         turn.messages.retain(|message| self.lives(id, message.to));

@@ -206,6 +206,11 @@ impl Journal {
         self.settled >= proposed
     }
 
+    /// Whether the next turn proposes anything.
+    pub fn has_open_entry(&self) -> bool {
+        !self.writer.is_empty()
+    }
+
     /// Whether nothing is on its way.
     pub fn is_calm(&self) -> bool {
         self.writer.is_empty() && self.flights.is_empty()
