@@ -9,6 +9,10 @@ Sections (--only):
              `WAIT 1 0` after each pipeline
   reads      GET under the leader's lease beside the same of a table without replicas
   mset       MSET of 2 and of 3 keys, of as many partitions as chance has it, beside single SETs
+  multi      MULTI of 2 SETs and 1 GET beside single SETs
+  mset_local MSET of 2 keys beside single SETs, with all leaders on the node asked
+  latency    MSET of 2 keys beside a SET, for one client
+  contention MSET of 3 of 8 keys by 64 clients of all nodes; figures, to be compared between builds
   etcd       SET at 1,000 connections beside three members of etcd, which must be installed
   restart    killed with 1,000,000 keys: time until the first answer, beside Redis with its AOF
   snapshot   writes while partitions of 1,000,000 keys are snapshotted all the time, beside none
@@ -35,8 +39,8 @@ from pathlib import Path
 import peers
 from peers import METRICS, NODES, Failure, Fleet, Run, Server, called, tail, wait_ready
 
-SECTIONS = ["writes", "interval", "reads", "mset", "etcd", "restart", "snapshot", "idle",
-            "growth", "partitions"]
+SECTIONS = ["writes", "interval", "reads", "mset", "multi", "mset_local", "latency", "contention",
+            "etcd", "restart", "snapshot", "idle", "growth", "partitions"]
 ETCD_CHANNELS = 20  # HTTP/2 connections that the clients share
 IDLE_GROUPS = 1000
 MANY_KEYS = 1_000_000
@@ -56,9 +60,17 @@ GOALS["interval", "c=50 P=1", "throughput"] = ("least", 1.2)
 GOALS["interval", "c=200 P=16", "throughput"] = ("least", 1.5)
 for _case in ("c=50 P=1", "c=200 P=16"):
     GOALS["lease reads", _case, "throughput"] = ("least", 0.9)
-for _keys in (2, 3):
-    GOALS[f"mset of {_keys}", "c=50 P=1", "throughput"] = ("least", 0.5)
-    GOALS[f"mset of {_keys}", "c=50 P=16", "throughput"] = ("least", 0.35)
+for _section, _single, _pipelined, _cpu in [
+    ("mset of 2", 0.7, 0.4, 3.0),
+    ("mset of 3", 0.6, 0.3, 4.5),
+    ("multi", 0.6, 0.3, None),
+    ("mset, led here", 0.85, 0.5, 2.0),
+]:
+    GOALS[_section, "c=50 P=1", "throughput"] = ("least", _single)
+    GOALS[_section, "c=50 P=16", "throughput"] = ("least", _pipelined)
+    if _cpu:
+        GOALS[_section, "c=50 P=16", "server CPU"] = ("most", _cpu)
+GOALS["mset of 2", "c=1 P=1", "p50"] = ("most", 1.3)
 GOALS["etcd", "16 B and 64 B", "throughput"] = ("least", 15.0)
 GOALS["etcd", "256 B and 1,024 B", "throughput"] = ("least", 8.0)
 GOALS["restart", "1,000,000 keys", "time"] = ("most", 1.0)
@@ -229,6 +241,7 @@ class Ask:
     key_size: int = 16
     value_size: int = 64
     wait: int = 0
+    words: str = ""  # asked in place of the mix
 
     @property
     def name(self):
@@ -236,7 +249,8 @@ class Ask:
 
     def command(self, options, server):
         command = [options.generator, "--role", "bench", "--json", "--port", str(server.port)]
-        command += ["--mix", self.mix, "--pipeline", str(self.pipeline), "--multi", str(self.multi)]
+        command += ["--command", self.words] if self.words else ["--mix", self.mix]
+        command += ["--pipeline", str(self.pipeline), "--multi", str(self.multi)]
         command += ["--keys", str(options.keys), "--clients", str(self.clients)]
         command += ["--key-size", str(self.key_size), "--value-size", str(self.value_size)]
         return [*command, "--wait", str(self.wait)] if self.wait else command
@@ -430,6 +444,59 @@ def mset(options, report):
                 lambda seed, ask=ask: load(options, cluster, ask, seed) for ask in asks])
             report.runs("mset of 2", asks[0].name, two, single)
             report.runs("mset of 3", asks[1].name, three, single)
+
+
+def beside_sets(options, report, section, cluster, asks):
+    fill(options, cluster)
+    for ask in asks:
+        runs = in_turn(options, lambda seed: load(options, cluster, ask, seed),
+                       lambda seed: load(options, cluster, Ask(ask.clients, ask.pipeline), seed))
+        report.runs(section, ask.name, *runs)
+
+
+def multi(options, report):
+    report.title("MULTI of 2 SETs and 1 GET / single SETs of the same cluster, leaders spread")
+    key, value = f"key:{{{options.keys}}}", "v" * Ask.value_size
+    words = f"MULTI ; SET {key} {value} ; SET {key} {value} ; GET {key} ; EXEC"
+    with DurableFleet(options) as fleet:
+        asks = [Ask(50, pipeline, words=words) for pipeline in (1, 16)]
+        beside_sets(options, report, "multi", fleet.quorate_cluster("cluster"), asks)
+
+
+def mset_local(options, report):
+    report.title("MSET of 2 / single SETs of the same cluster, 12 partitions led by the node asked")
+    with DurableFleet(options) as fleet:
+        cluster = fleet.quorate_cluster("cluster")
+        for partition in range(12):
+            for node in range(NODES):
+                asked(cluster.port + node, f"CLUSTER TRANSFER {partition} 1\r\n".encode())
+        wait_until("node 1 leads all", cluster.config,
+                   lambda: len(status(cluster.port)["nodes"][0]["leads"]) == 12)
+        asks = [Ask(50, pipeline, "multiput", 2) for pipeline in (1, 16)]
+        beside_sets(options, report, "mset, led here", cluster, asks)
+
+
+def latency(options, report):
+    report.title("MSET of 2 / a SET of the same cluster, one client, leaders spread")
+    with DurableFleet(options) as fleet:
+        cluster = fleet.quorate_cluster("cluster")
+        beside_sets(options, report, "mset of 2", cluster, [Ask(1, 1, "multiput", 2)])
+
+
+def contention(options, report):
+    report.title("MSET of 3 of 8 keys, 64 clients of all nodes")
+    with DurableFleet(options) as fleet:
+        cluster = fleet.quorate_cluster("cluster")
+        command = [options.generator, "--role", "bench", "--json", "--mix", "multiput"]
+        command += ["--multi", "3", "--keys", "8", "--clients", "64"]
+        command += ["--duration", f"{int(options.seconds * 1000)}ms"]
+        for node in range(NODES):
+            command += ["--target", f"127.0.0.1:{cluster.port + node}"]
+        runs, = in_turn(options,
+                        lambda seed: measured(options, cluster, [*command, "--seed", str(seed)]))
+        for metric, (attribute, unit) in METRICS.items():
+            figures = [getattr(run, attribute) for run in runs]
+            report.add("contention", "c=64 P=1", metric, figures, None, unit)
 
 
 def etcd(options, report):

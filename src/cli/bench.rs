@@ -57,7 +57,8 @@ struct Bench {
     /// Kinds of requests and their weights: get, set, multiput (MSET), multiget (MGET)
     #[arg(long, default_value = "get:50,set:50", value_name = "KIND:WEIGHT,..")]
     mix: Mix,
-    /// Ask this in place of a mix: {100} is a number below 100, {} counts the commands
+    /// Ask this in place of a mix: {100} is a number below 100, {} counts the requests, and the word ;
+    /// parts the commands of one request
     #[arg(long, value_name = "WORDS", conflicts_with_all = ["mix", "prefill"])]
     command: Option<Pattern>,
     /// Keys in a multiput or multiget

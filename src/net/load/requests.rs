@@ -126,13 +126,15 @@ enum Number {
 }
 
 /// A command of the caller's own, as words between spaces: `HSET user:{1000} field:{10} value`. Each
-/// number is written with as many digits as a key has, `{100}` as one below 100.
+/// number is written with as many digits as a key has, `{100}` as one below 100. The word `;` ends a
+/// command and begins another; together they count as one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pattern {
     /// Encoded, with zeros where numbers come.
     bytes: Vec<u8>,
     /// The numbers, and where their digits begin.
     numbers: Vec<(usize, Number)>,
+    commands: u32,
 }
 
 impl FromStr for Pattern {
@@ -140,12 +142,21 @@ impl FromStr for Pattern {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let words: Vec<&str> = text.split_whitespace().collect();
+        let mut pattern = Self { bytes: Vec::new(), numbers: Vec::new(), commands: 0 };
+        words.split(|word| *word == ";").try_for_each(|command| pattern.push(command))?;
+        Ok(pattern)
+    }
+}
+
+impl Pattern {
+    fn push(&mut self, words: &[&str]) -> Result<(), String> {
         if words.is_empty() {
             return Err("a command has a name".to_owned());
         }
-        let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
-        let mut numbers = Vec::new();
-        for word in words {
+        let Self { bytes, numbers, commands } = self;
+        *commands += 1;
+        bytes.extend_from_slice(format!("*{}\r\n", words.len()).as_bytes());
+        for &word in words {
             let (mut encoded, mut inside, mut rest) = (Vec::new(), Vec::new(), word);
             while let Some((before, behind)) = rest.split_once('{') {
                 let number = behind.split_once('}').and_then(|(bound, behind)| {
@@ -171,7 +182,7 @@ impl FromStr for Pattern {
             bytes.extend_from_slice(&encoded);
             bytes.extend_from_slice(b"\r\n");
         }
-        Ok(Self { bytes, numbers })
+        Ok(())
     }
 }
 
@@ -259,7 +270,7 @@ struct Template {
 
 impl Template {
     fn of(pattern: &Pattern) -> Self {
-        let Pattern { bytes, numbers } = pattern.clone();
+        let Pattern { bytes, numbers, .. } = pattern.clone();
         Self { kind: Kind::Command, up_to: 1, bytes, digits: Vec::new(), numbers }
     }
 
@@ -298,7 +309,7 @@ pub struct Batch<'a> {
     pub bytes: &'a [u8],
     /// How many of each kind they are.
     pub kinds: ByKind<u32>,
-    /// How many replies they have: one each, and one of WAIT.
+    /// How many replies they have: one a command, and one of WAIT.
     pub replies: u32,
 }
 
@@ -311,6 +322,8 @@ pub struct Requests {
     dice: Dice,
     /// How many commands of a pattern there were.
     nth: u64,
+    /// How many commands a request has.
+    commands: u32,
     pipeline: u32,
     /// How many digits of a key ever differ from 0, made even: digits are written in pairs.
     digits: usize,
@@ -357,7 +370,8 @@ impl Requests {
         let digits = (workload.keys - 1).checked_ilog10().map_or(1, |log| log as usize + 1);
         let digits = digits.next_multiple_of(2);
         let pipeline = workload.pipeline;
-        Self { templates, weights, keys, dice, nth: 0, pipeline, digits, trailer, bytes }
+        let commands = workload.command.as_ref().map_or(1, |pattern| pattern.commands);
+        Self { templates, weights, keys, dice, nth: 0, commands, pipeline, digits, trailer, bytes }
     }
 
     /// The next batch, of at most `limit` requests; none once nothing is left to ask.
@@ -400,7 +414,7 @@ impl Requests {
                 self.bytes.len()
             }
         };
-        let replies = requests as u32 + u32::from(!self.trailer.is_empty());
+        let replies = requests as u32 * self.commands + u32::from(!self.trailer.is_empty());
         Some(Batch { bytes: &self.bytes[..length], kinds, replies })
     }
 }
@@ -506,6 +520,18 @@ mod tests {
         for refused in ["", "GET {x}", "GET {0}", "GET {"] {
             assert!(refused.parse::<Pattern>().is_err(), "{refused}");
         }
+    }
+
+    #[test]
+    fn commands_that_go_together_are_one_request() {
+        let command = "MULTI ; GET {1} ; EXEC".parse().ok();
+        let workload = Workload { command, ..workload("get", 1, 2) };
+        let mut requests = Requests::drawn(&workload, Dice::new(0, 0));
+        let batch = requests.next_batch(2).unwrap();
+        let one = "*1 $5 MULTI *2 $3 GET $12 000000000000 *1 $4 EXEC ".replace(' ', "\r\n");
+        assert_eq!(batch.bytes, one.repeat(2).as_bytes());
+        assert_eq!((batch.kinds[Kind::Command as usize], batch.replies), (2, 6));
+        assert!("GET a ;".parse::<Pattern>().is_err());
     }
 
     #[test]
