@@ -6,9 +6,9 @@
 //!
 //! ```text
 //!  Lock    ── locks, reads ─────────────▶ Granted      unlogged: goes with Coordinator and term
-//!  Prepare ── locks, logs the intent ───▶ Voted        from here only a decision ends it
-//!  Decide  ── at the primary: logs it ──▶ Decided      the commit point
-//!          ── elsewhere: applies it ────▶ Applied      confirmed to the primary
+//!  Prepare ── locks, logs the intent ───▶ Voted        committed once all voters have
+//!  Decide  ── applies it, unlocks ──────▶ Applied      once its mark is in the log
+//!  Poll    ── refuses unless prepared ──▶ the vote     when a vote is missing
 //! ```
 //!
 //! A change of the replica is *proposed* together with what is to follow it ([`Completion`]). A
@@ -45,9 +45,11 @@ use crate::store::tables::Access;
 use crate::store::tables::{EXPIRED_NOTED_MAX, KeyHasher};
 use crate::store::waiters::{Waiter, Waiters};
 use crate::txn::claims::claims_of;
+use crate::txn::coordinator::DECIDE_MAX_MS;
 use crate::txn::lock_table::{LockTable, Released};
 use crate::txn::protocol::{
-    Acquire, Claim, Granule, Lock, Prepare, Ticket, ToCoordinator, ToLocks, ToPartition, Watched,
+    Acquire, Claim, Granule, Knowledge, Lock, Participants, Prepare, Ticket, ToCoordinator,
+    ToLocks, ToPartition, Verdict,
 };
 use commit::Deferred;
 use inquiry::Inquiry;
@@ -55,7 +57,7 @@ use journal::{Completion, Journal, OpWaiter};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// How long an intent waits for its decision before it asks the primary, while its Coordinator
+/// How long an intent waits for its outcome before it asks the primary, while its Coordinator
 /// seems well. Long against a busy queue, short against a person's patience.
 pub const RESOLVE_AFTER_MS: u64 = 3_000;
 
@@ -66,6 +68,18 @@ pub const RESOLVE_INHERITED_AFTER_MS: u64 = 200;
 /// How often a question or a decision that is not answered is repeated.
 pub const REPEAT_AFTER_MS: u64 = 300;
 const _: () = assert!(RESOLVE_INHERITED_AFTER_MS < REPEAT_AFTER_MS);
+
+/// A prepare is turned away that comes so long after its link was last known to be in touch.
+pub const PREPARE_LATE_MS: u64 = 1_000;
+
+/// A voter refuses a prepare that has waited so long for its locks; a live Coordinator tries again.
+const QUEUED_MAX_MS: u64 = 3_000;
+
+/// Reads no longer overtake the commit of a sole participant that is on its way for so long.
+const STALLED_AFTER_MS: u64 = 1_000;
+
+// By the time that a client hears of an unknown outcome, each prepare holds reads back or is refused.
+const _: () = assert!(PREPARE_LATE_MS + QUEUED_MAX_MS + STALLED_AFTER_MS < DECIDE_MAX_MS);
 
 /// For how many of a Coordinator's transactions a partition without copies remembers how each of
 /// them ended, whatever the Coordinator says: about a second of one that is busy.
@@ -186,7 +200,8 @@ enum WaitingRequest {
     /// A single operation; the Bucket holds it.
     Op,
     Lock(Box<Lock>),
-    Prepare(Box<Prepare>),
+    /// And since when it waits, by the monotonic clock.
+    Prepare(Box<Prepare>, u64),
 }
 
 /// A request at the lock manager.
@@ -205,8 +220,6 @@ struct LockOwner {
     unlogged: Option<Term>,
     /// When unlogged locks were set, or last asked about, in ms of the monotonic clock.
     since: u64,
-    /// Keys that must still be as they were when the intent is applied.
-    watched: Vec<Watched>,
 }
 
 /// For how long a transaction has been open here, in ms of this leader's monotonic clock: what an
@@ -215,7 +228,7 @@ struct LockOwner {
 struct Aged {
     /// Since when this leader knows of it.
     since: u64,
-    /// When its outcome is next asked for or repeated, if it is to be.
+    /// When its outcome is next asked for, if it is to be.
     next: u64,
 }
 
@@ -239,11 +252,15 @@ pub struct Partition<M> {
     /// What waits for earlier mutations to be applied, or for a lease.
     deferred: Vec<Deferred>,
     inquiries: BTreeMap<TxnId, Inquiry>,
-    /// Commits that are applied here, for each primary that is to hear of them.
+    /// As a primary: the voters that have not answered its poll.
+    polls: BTreeMap<TxnId, Participants>,
+    /// When commits that are not confirmed are next repeated, by the monotonic clock.
+    repeat_at: u64,
+    /// Commits that are logged here, for each participant that is to hear of them.
     confirmations: BTreeMap<PartitionId, Vec<TxnId>>,
     /// Intents that were there when this leader took office.
     inherited: BTreeSet<TxnId>,
-    /// Intents and outcomes that were there at this leader's last tick.
+    /// Intents that were there at this leader's last tick.
     aged: BTreeMap<TxnId, Aged>,
     /// Leader's memory, and a follower's for when it leads.
     stamps: Stamps,
@@ -313,6 +330,8 @@ impl<M: Machine> Partition<M> {
             tickets: BTreeMap::new(),
             deferred: Vec::new(),
             inquiries: BTreeMap::new(),
+            polls: BTreeMap::new(),
+            repeat_at: 0,
             confirmations: BTreeMap::new(),
             inherited: BTreeSet::new(),
             aged: BTreeMap::new(),
@@ -369,6 +388,7 @@ impl<M: Machine> Partition<M> {
             && self.tickets.is_empty()
             && self.deferred.is_empty()
             && self.inquiries.is_empty()
+            && self.polls.is_empty()
             && self.confirmations.is_empty()
             && self.aged.is_empty()
             && self.replica.intents().is_empty()
@@ -465,7 +485,7 @@ impl<M: Machine> Partition<M> {
         if !self.heard || !self.is_led_here() || self.replica.intents().is_empty() {
             return;
         }
-        let intents = self.replica.intents().values();
+        let intents = self.replica.intents().values().filter(|intent| !intent.is_applied());
         let claims: Vec<Claim> = intents.flat_map(|intent| intent.claims()).collect();
         let Some(news) = self.replica.tables_mut().news_mut() else { return };
         for Claim { granule, access } in claims {
@@ -645,9 +665,12 @@ impl<M: Machine> Partition<M> {
                 self.hold_granted(lock.txn, lock.age, claims, Some(self.term), now, effects);
                 self.lock(lock, now, effects);
             }
-            WaitingRequest::Prepare(prepare) => {
+            WaitingRequest::Prepare(prepare, since) => {
                 self.hold_granted(prepare.txn, prepare.age, claims, None, now, effects);
-                self.prepare(prepare, now, effects);
+                match prepare.voters > 0 && now.mono >= since.saturating_add(QUEUED_MAX_MS) {
+                    true => self.vote_against(prepare.txn, effects),
+                    false => self.prepare(prepare, now, effects),
+                }
             }
         }
         took
@@ -706,7 +729,11 @@ impl<M: Machine> Partition<M> {
         self.inherited = locked.iter().map(|(txn, ..)| *txn).collect();
         for (txn, age, claims) in locked {
             self.clock = self.clock.max(age.time);
-            self.hold(txn, age, claims, None, 0);
+            match self.replica.knowledge(txn) {
+                // This replica has applied it in an earlier office, or is a copy of one that had.
+                Some(Knowledge::Committed) => self.mark(txn, Verdict::Commit),
+                _ => self.hold(txn, age, claims, None, 0),
+            }
         }
     }
 
@@ -725,6 +752,7 @@ impl<M: Machine> Partition<M> {
         *self.replica.waiters_mut() = Waiters::default();
         self.tickets.clear();
         self.inquiries.clear();
+        self.polls.clear();
         self.confirmations.clear();
         self.inherited.clear();
         self.aged.clear();
@@ -755,8 +783,7 @@ impl<M: Machine> Partition<M> {
         for claim in &claims {
             self.locks.hold(claim, txn, age);
         }
-        let replaced =
-            self.held.insert(txn, LockOwner { claims, unlogged, since, watched: Vec::new() });
+        let replaced = self.held.insert(txn, LockOwner { claims, unlogged, since });
         assert!(replaced.is_none(), "a transaction locks a partition once");
     }
 

@@ -26,13 +26,32 @@ pub enum Rule {
     ReadsAreConfirmed,
     /// Reads wait on intents.
     ReadsWaitOnIntents,
-    /// A commit counts only over the primary's own live intent.
+    /// A voter's first record about an attempt is its vote: no refusal takes a prepare back.
+    FirstRecordStands,
+    /// A polled voter that does not have the prepare logs its refusal before it tells of it.
+    RefusalIsLoggedBeforeSaid,
+    /// A refusal that is not logged comes from the one node that was sent the prepare, and has dropped
+    /// it. Asking again proves nothing about the first try.
+    RefusalsAnswerThePrepare,
+    /// A Coordinator that has asked the voters obeys a wound only once one of them has refused.
+    AllPreparedIsCommitted,
+    /// Voters are asked to prepare once all other participants have.
+    VotersPrepareLast,
+    /// An outcome is in the log before any later write of its keys.
+    OutcomeBeforeNextWrite,
+    /// An intent that is applied ahead of the log loses its writes, also in a snapshot.
+    IntentsAreAppliedOnce,
+    /// A voter remembers a commit until its primary has logged it.
+    VotersRemember,
+    /// Attempts that are forgotten, below their Coordinator's floor, prepare no more.
+    FloorClosesAttempts,
+    /// A decision to commit counts only over the primary's own live intent.
     CommitNeedsIntent,
     /// The first decision logged stands.
     FirstDecisionStands,
-    /// A commit is remembered until every participant has applied it.
+    /// The primary remembers a commit until every participant has logged it.
     OutcomesAreRemembered,
-    /// The primary's leader repeats a decision until it is confirmed.
+    /// A leader repeats a commit that it remembers until it is confirmed.
     PrimaryDrives,
     /// A participant with an old intent asks the primary.
     OldIntentsAsk,
@@ -87,7 +106,7 @@ pub enum Rule {
 
 impl Rule {
     /// Every rule.
-    pub const ALL: [Rule; 36] = [
+    pub const ALL: [Rule; 45] = [
         Rule::LocksAreAuthoritative,
         Rule::WoundThroughCoordinator,
         Rule::OlderWounds,
@@ -97,6 +116,15 @@ impl Rule {
         Rule::ReadKeysArePrepared,
         Rule::ReadsAreConfirmed,
         Rule::ReadsWaitOnIntents,
+        Rule::FirstRecordStands,
+        Rule::RefusalIsLoggedBeforeSaid,
+        Rule::RefusalsAnswerThePrepare,
+        Rule::AllPreparedIsCommitted,
+        Rule::VotersPrepareLast,
+        Rule::OutcomeBeforeNextWrite,
+        Rule::IntentsAreAppliedOnce,
+        Rule::VotersRemember,
+        Rule::FloorClosesAttempts,
         Rule::CommitNeedsIntent,
         Rule::FirstDecisionStands,
         Rule::OutcomesAreRemembered,

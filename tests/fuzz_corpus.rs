@@ -13,7 +13,7 @@ use quorate::command::{Redis, spec};
 use quorate::ids::{Age, Incarnation, Millis, NodeId, PartitionId, TableIndex, TxnId};
 use quorate::net::frame;
 use quorate::net::packet::Packet;
-use quorate::partition::record::EntryWriter;
+use quorate::partition::record::{EntryWriter, OutcomeMark};
 use quorate::partition::replica::{AppliedAnswers, Replica};
 use quorate::storage::Records;
 use quorate::store::key_state::{HeldValue, KeyState};
@@ -126,7 +126,9 @@ fn prepare(writer: &mut EntryWriter, sequence: u64, key: &str, work: Prepared) {
         age: Age { time: 1, node: NodeId(2), tie: 3 },
         primary: PARTITION,
         primary_life: Incarnation(5),
-        participants: vec![PARTITION, PartitionId(8)],
+        participants: [PARTITION, PartitionId(8)].into_iter().collect(),
+        voters: if sequence == 5 { 0 } else { 2 },
+        checked: (sequence == 4).then_some(Millis(1_999)),
         synced: false,
         term: None,
         work,
@@ -156,7 +158,13 @@ fn sections() -> Vec<u8> {
     writer.decide(txn(5), Verdict::Abort);
     writer.applied(&[txn(4)], PartitionId(8));
     writer.began(NodeId(3), Incarnation(8));
-    writer.take(Millis(2_000)).to_vec()
+    let mark = OutcomeMark {
+        txn: txn(3),
+        verdict: Verdict::Commit,
+        synced: false,
+        confirm_to: Default::default(),
+    };
+    writer.take_behind(&[mark], Millis(2_000)).to_vec()
 }
 
 /// An entry that leaves intents and an outcome behind.

@@ -192,6 +192,7 @@ const TEST_FILES: &[&str] = &[
     "src/simulation/network.rs",
     "src/simulation/pipelines.rs",
     "src/simulation/scripted.rs",
+    "src/simulation/scripted/voting.rs",
     "src/simulation/steps.rs",
     "src/simulation/mutants.rs",
     "src/simulation/world.rs",

@@ -371,11 +371,15 @@ impl Handler<Serve> for Bucket {
 impl Handler<ForPartitions> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, ForPartitions(messages): ForPartitions, _: &mut Context<Self>) {
+    fn handle(&mut self, told: ForPartitions, _: &mut Context<Self>) {
         let now = self.look();
-        for (to, message) in messages {
+        let is_late = told.until.is_some_and(|until| (self.clock)().may_be_past(until));
+        for (to, message) in told.messages {
             self.failpoint.pass(|| Point::heard_by_partition(&message));
-            self.core.handle(to, message, now, &mut self.out);
+            match is_late {
+                true => self.core.handle_late(to, message, now, &mut self.out),
+                false => self.core.handle(to, message, now, &mut self.out),
+            }
         }
     }
 }

@@ -205,6 +205,7 @@ impl Coordinator {
         }
         let Some(book) = &self.book else { return };
         self.failpoint.pass_all(&self.effects, Point::begun_by_coordinator);
+        self.failpoint.mark(|| Point::answered(&self.effects));
         for effect in self.effects.drain(..) {
             match effect {
                 coordinator::TxnEffect::Partition(to, message) => {
@@ -218,7 +219,10 @@ impl Coordinator {
                 }
             }
         }
-        self.dispatch.send(book);
+        // A node that is to die with its clients answered keeps silent until its next tick.
+        if !self.failpoint.is_reached() {
+            self.dispatch.send(book);
+        }
     }
 
     fn carry_barrier(&mut self, effects: Vec<barrier::BarrierEffect>, ctx: &mut Context<Self>) {
@@ -443,6 +447,7 @@ impl Actor for Coordinator {
 
     fn started(&mut self, ctx: &mut Context<Self>) {
         ctx.run_interval(TICK, |coordinator, _| {
+            coordinator.failpoint.strike();
             let now = (coordinator.clock)();
             coordinator.watch_clocks(now);
             coordinator.transactions.tick(now, &mut coordinator.effects);

@@ -8,7 +8,7 @@ use crate::actors::book::Book;
 use crate::actors::bucket::{ForPartitions, Wake};
 use crate::actors::coordinator::ForCoordinator;
 use crate::actors::peer::ConveyAll;
-use crate::ids::{NodeId, PartitionId};
+use crate::ids::{NodeId, Now, PartitionId};
 use crate::net::packet::Packet;
 use crate::store::waiters::Waiter;
 use crate::txn::protocol::{ToCoordinator, ToPartition};
@@ -24,6 +24,8 @@ pub struct Dispatch {
     /// And of others.
     waiters_there: BTreeMap<NodeId, Vec<Waiter>>,
     peers: BTreeMap<NodeId, Vec<Packet>>,
+    /// Where the messages come from another node: [`ForPartitions::until`].
+    pub until: Option<Now>,
 }
 
 impl Dispatch {
@@ -64,7 +66,7 @@ impl Dispatch {
     /// Sends all of it.
     pub fn send(&mut self, book: &Book) {
         while let Some((bucket, messages)) = self.buckets.pop_first() {
-            book.buckets[bucket].do_send(ForPartitions(messages));
+            book.buckets[bucket].do_send(ForPartitions { messages, until: self.until });
         }
         if !self.coordinator.is_empty() {
             book.coordinator.do_send(ForCoordinator(std::mem::take(&mut self.coordinator)));

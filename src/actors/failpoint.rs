@@ -52,7 +52,21 @@ points! {
     PrepareLogged = "prepare.logged",
     /// A vote has gone to the Coordinator on another node.
     VoteSent = "vote.sent",
-    /// All votes are in, and the primary was not asked to decide.
+    /// A vote has come, and the Coordinator has not counted it.
+    VoteHeard = "vote.heard",
+    /// The Coordinator knows of the commit, and has told neither client nor participants.
+    CommitKnown = "commit.known",
+    /// The client is answered, and no participant hears of the outcome.
+    CommitAnswered = "commit.answered",
+    /// A primary in doubt has not polled the other voters.
+    PollBegun = "poll.begun",
+    /// A voter on another node was polled by its primary.
+    PollSent = "poll.sent",
+    /// A voter is polled by its primary, and has logged no refusal.
+    PollHeard = "poll.heard",
+    /// A polled voter's prepare or refusal is durable, and it has not answered.
+    PollLogged = "poll.logged",
+    /// All votes on an attempt without voters are in, and the primary was not asked to decide.
     DecideBegun = "decide.begun",
     /// The primary on another node was asked to decide.
     DecideSent = "decide.sent",
@@ -70,7 +84,7 @@ points! {
     OutcomeSent = "outcome.sent",
     /// A participant is told to commit, and has not logged it.
     OutcomeHeard = "outcome.heard",
-    /// A participant has committed, and has not confirmed it.
+    /// A participant has logged the commit, and has not confirmed it.
     OutcomeApplied = "outcome.applied",
     /// A participant has confirmed to the primary on another node.
     AppliedSent = "applied.sent",
@@ -102,6 +116,7 @@ impl Point {
             ToPartition::Decide(Decide { verdict: Verdict::Commit, deciding, .. }) => {
                 Some(if *deciding { Point::DecideHeard } else { Point::OutcomeHeard })
             }
+            ToPartition::Poll { asker: Some(_), .. } => Some(Point::PollHeard),
             ToPartition::Applied { .. } => Some(Point::AppliedHeard),
             _ => None,
         }
@@ -109,8 +124,11 @@ impl Point {
 
     /// Where a message to the Coordinator is before it sees it.
     pub fn heard_by_coordinator(message: &ToCoordinator) -> Option<Point> {
-        let commit = matches!(message, ToCoordinator::Decided { verdict: Verdict::Commit, .. });
-        commit.then_some(Point::DecidedHeard)
+        match message {
+            ToCoordinator::Voted { vote: Some(_), .. } => Some(Point::VoteHeard),
+            ToCoordinator::Decided { verdict: Verdict::Commit, .. } => Some(Point::DecidedHeard),
+            _ => None,
+        }
     }
 
     /// What a partition has done when it wants this, before any other node is told.
@@ -129,6 +147,12 @@ impl Point {
             {
                 Some(Point::OutcomeBegun)
             }
+            partition::PartitionEffect::Partition(_, ToPartition::Poll { .. }) => {
+                Some(Point::PollBegun)
+            }
+            partition::PartitionEffect::Partition(_, ToPartition::Polled { .. }) => {
+                Some(Point::PollLogged)
+            }
             partition::PartitionEffect::Partition(_, ToPartition::Applied { .. }) => {
                 Some(Point::OutcomeApplied)
             }
@@ -146,8 +170,18 @@ impl Point {
                 _,
                 ToPartition::Decide(Decide { deciding: true, .. }),
             ) => Some(Point::DecideBegun),
+            coordinator::TxnEffect::Partition(
+                _,
+                ToPartition::Decide(Decide { verdict: Verdict::Commit, .. }),
+            ) => Some(Point::CommitKnown),
             _ => None,
         }
+    }
+
+    /// Where the Coordinator is once it has carried out the replies among these, and nothing else.
+    pub fn answered(effects: &[coordinator::TxnEffect]) -> Option<Point> {
+        let commits = |effect| Point::begun_by_coordinator(effect) == Some(Point::CommitKnown);
+        effects.iter().any(commits).then_some(Point::CommitAnswered)
     }
 
     /// What was done once this packet is with the kernel.
@@ -160,6 +194,7 @@ impl Point {
                 commits.then_some(point)
             }
             Packet::Partition(_, ToPartition::Applied { .. }) => Some(Point::AppliedSent),
+            Packet::Partition(_, ToPartition::Poll { asker: Some(_), .. }) => Some(Point::PollSent),
             Packet::Ready => Some(Point::ReadySent),
             Packet::Coordinator(ToCoordinator::Voted { vote: Some(_), .. }) => {
                 Some(Point::VoteSent)
@@ -207,6 +242,12 @@ impl Failpoint {
     /// Dies if a point was reached that was marked.
     #[inline(always)]
     pub fn strike(&self) {}
+
+    /// Whether it is about to.
+    #[inline(always)]
+    pub fn is_reached(&self) -> bool {
+        false
+    }
 }
 
 #[cfg(feature = "failpoints")]
@@ -230,8 +271,15 @@ impl Failpoint {
 
     /// Comes by a point, if it is one.
     pub fn pass(&mut self, point: impl FnOnce() -> Option<Point>) {
-        self.mark(point);
-        self.strike();
+        if !self.is_reached() {
+            self.mark(point);
+            self.strike();
+        }
+    }
+
+    /// Whether a point was reached that was marked.
+    pub fn is_reached(&self) -> bool {
+        self.armed.is_some_and(|armed| armed.reached)
     }
 
     /// Comes by the points of all these.

@@ -299,6 +299,15 @@ impl AnswerBytes {
     }
 }
 
+/// What operations reply, if that is the same whatever the tables hold.
+pub fn foretell_all<'a, M: Machine>(ops: impl Iterator<Item = Op<'a>>) -> Option<Replies> {
+    let mut replies = Replies::default();
+    for op in ops {
+        M::foretell(&op, &mut replies.bytes).then(|| replies.end())?;
+    }
+    Some(replies)
+}
+
 /// Why an operation is not given its reply, which is too long.
 pub fn too_long<M: Machine>(head: OpHead) -> Refusal {
     match M::access(head.code) {

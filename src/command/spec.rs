@@ -501,6 +501,10 @@ impl Spec {
                     Split::Everywhere { locked: false, .. } | Split::Scan | Split::Walk | Split::Slot,
                 ..
             }) => Scope::Glance,
+            // Replicas are compared where no transaction is open: a leader applies commits early.
+            Run::Data(Data { split: Split::Partition, .. }) if self.name == "verify" => {
+                Scope::Glance
+            }
             _ => Scope::Keys,
         }
     }

@@ -256,7 +256,11 @@ impl Extent<'_> {
                 self.partition(*asker)?;
                 *txn
             }
-            ToPartition::Knows { txn, from, .. } => {
+            ToPartition::Poll { txn, asker } => {
+                self.partitions(asker)?;
+                *txn
+            }
+            ToPartition::Knows { txn, from, .. } | ToPartition::Polled { txn, from, .. } => {
                 self.partition(*from)?;
                 *txn
             }
@@ -279,10 +283,12 @@ impl Extent<'_> {
                 self.partition(*partition)
             }
             ToCoordinator::NotLed { partition, .. }
+            | ToCoordinator::Pending { partition, .. }
             | ToCoordinator::Confirmed { partition, .. }
             | ToCoordinator::Inquire { asker: partition, .. } => self.partition(*partition),
             ToCoordinator::Changed { .. }
             | ToCoordinator::Full { .. }
+            | ToCoordinator::Lengthy { .. }
             | ToCoordinator::Decided { .. }
             | ToCoordinator::TooMuch { .. }
             | ToCoordinator::Wound { .. } => Ok(()),
@@ -488,6 +494,8 @@ mod tests {
             Packet::Partition(some, decide(9, 0)),
             Packet::Partition(some, decide(1, 2)),
             Packet::Partition(some, applied),
+            Packet::Partition(some, ToPartition::Poll { txn: txn(1), asker: Some(none) }),
+            Packet::Coordinator(ToCoordinator::Pending { txn: txn(1), partition: none }),
             Packet::Partition(some, inquire),
             relay(4, some, decide(1, 0)),
             relay(3, none, decide(1, 0)),

@@ -491,6 +491,23 @@ impl<M: Machine> Bucket<M> {
         }
     }
 
+    /// The same of a node that has been out of touch. It may have told a client that an outcome is
+    /// unknown, and no vote may commit that transaction behind the client's next read.
+    pub fn handle_late(
+        &mut self,
+        to: PartitionId,
+        message: ToPartition,
+        now: Now,
+        out: &mut Outbox,
+    ) {
+        match (&message, self.partition(to)) {
+            (ToPartition::Prepare(prepare), Some(partition)) if prepare.voters > 0 => {
+                partition.refuse(prepare.txn, &mut out.effects);
+            }
+            _ => self.handle(to, message, now, out),
+        }
+    }
+
     /// Takes a message of a partition's group from another node.
     ///
     /// # Errors
@@ -686,8 +703,12 @@ impl<M: Machine> Bucket<M> {
             let Some(partition) = &mut self.partitions[index] else { continue };
             let Some(journal) = partition.journal_mut() else { continue };
             let ticked = journal.group_mut().tick(now);
+            let has_marks = journal.age_marks();
             // A deposed leader's entries grow old by themselves.
-            if ticked && journal.group().has_output() || !journal.leads() && !journal.is_calm() {
+            if has_marks
+                || ticked && journal.group().has_output()
+                || !journal.leads() && !journal.is_calm()
+            {
                 self.touch(PartitionId(index as u16));
             }
         }

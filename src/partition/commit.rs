@@ -2,6 +2,7 @@
 //! proposed for it, and what follows once that is applied.
 
 mod outcomes;
+mod polls;
 mod upkeep;
 mod votes;
 
@@ -13,7 +14,7 @@ use crate::ids::{Now, TxnId};
 use crate::partition::journal::Completion;
 use crate::partition::replica::{Applied, Mutation};
 use crate::rules::{Rule, kept};
-use crate::txn::protocol::{Decide, Knowledge, Lock, Prepare, Ticket, ToCoordinator, ToPartition};
+use crate::txn::protocol::{Decide, Knowledge, Lock, Prepare, Ticket, ToPartition, Verdict};
 
 /// What waits until the mutations proposed before it are applied, or for a lease.
 #[derive(Debug)]
@@ -64,6 +65,10 @@ impl<M: Machine> Partition<M> {
             ToPartition::Prepare(prepare) => self.on_prepare(prepare, ticket, now, effects),
             ToPartition::Decide(decide) => self.on_decide(decide, now, effects),
             ToPartition::Confirm { txn, term } => self.on_confirm(txn, term, now, effects),
+            ToPartition::Poll { txn, asker } => self.on_poll(txn, asker, now, effects),
+            ToPartition::Polled { txn, from, knowledge } => {
+                self.on_polled(txn, from, knowledge, effects)
+            }
             ToPartition::Resolve { txn, asker, primary_life } => {
                 self.on_resolve(txn, asker, primary_life, now, effects);
             }
@@ -98,6 +103,11 @@ impl<M: Machine> Partition<M> {
             | ToPartition::Decide(Decide { txn, deciding: true, .. }) => {
                 self.refuse(*txn, effects);
             }
+            // This node may have logged the prepare while it led.
+            ToPartition::Poll { txn, asker: None } => match kept(Rule::RefusalsAnswerThePrepare) {
+                true => self.pending(*txn, effects),
+                false => self.refuse(*txn, effects),
+            },
             _ => {}
         }
     }
@@ -202,35 +212,30 @@ impl<M: Machine> Partition<M> {
             // Who waits for a grant is deferred until all of it is applied.
             Completion::Nothing | Completion::Reply(_) | Completion::Grant(_) => {}
             Completion::Vote(txn) => match applied {
-                // Its operations ran at the entry's stamp, which is later than that of the check.
-                Applied::Voted(_) if self.has_lost_watched(txn) => {
-                    effects.push(PartitionEffect::Coordinator(
-                        txn.node,
-                        ToCoordinator::Changed { txn },
-                    ));
-                }
                 Applied::Voted(replies) => self.vote(txn, Some(replies), effects),
                 Applied::TooMuch => self.too_much(txn, effects),
-                _ => {
-                    self.release(txn, effects);
-                    self.vote(txn, None, effects);
-                }
+                _ => self.vote_against(txn, effects),
             },
             Completion::Decide(decide) => {
-                let verdict = self.ended(decide.txn, applied, effects);
+                let Some(verdict) = self.ended(decide.txn, applied, effects) else { return };
                 if decide.deciding {
-                    let decided = ToCoordinator::Decided { txn: decide.txn, verdict };
-                    effects.push(PartitionEffect::Coordinator(decide.txn.node, decided));
-                } else {
-                    self.confirm_commit(&decide, effects);
+                    self.decided(decide.txn, verdict, effects);
+                } else if decide.verdict == Verdict::Commit {
+                    self.confirm_commit(decide.txn, decide.primary, effects);
                 }
             }
+            // Where a vote has got into the log first, the participant asks again.
             Completion::Tell { txn, asker } => {
-                let stands = self.ended(txn, applied, effects);
+                let Some(stands) = self.ended(txn, applied, effects) else { return };
                 self.tell(txn, stands, asker, effects);
             }
+            Completion::Poll { txn, asker } => {
+                let stands = self.ended(txn, applied, effects).map(Knowledge::from);
+                let Some(knowledge) = stands.or(self.replica.knowledge(txn)) else { return };
+                self.answer_poll(txn, asker, knowledge, effects);
+            }
             Completion::Know { txn, asker } => {
-                let stands = self.ended(txn, applied, effects);
+                let Some(stands) = self.ended(txn, applied, effects) else { return };
                 self.know(txn, asker, stands.into(), effects);
             }
         }

@@ -3,11 +3,11 @@
 
 use super::Partition;
 use crate::batch::Op;
-use crate::batch::machine::{Machine, foresee_effort};
+use crate::batch::machine::{ANSWERS_TOGETHER_MAX, Machine, foresee_effort};
 use crate::ids::{Now, TableIndex, TxnId};
 use crate::store::key_state::KeyState;
 use crate::store::tables::Access;
-use crate::txn::protocol::{Claim, Granule, Prepared, Share, ToPartition};
+use crate::txn::protocol::{Claim, Granule, Prepare, Prepared, Share, ToPartition};
 use std::collections::BTreeMap;
 
 /// Values that a batch is about to write are noted from this size on; smaller ones, at most as many
@@ -80,14 +80,51 @@ impl<M: Machine> Partition<M> {
         bytes
     }
 
+    /// Whether a share of an attempt with voters may reply with more than its part of what a
+    /// transaction may. Any of its keys is taken to get all that the share writes or could move.
+    pub(super) fn is_lengthy(&self, prepare: &Prepare) -> bool {
+        let Prepared::Share(Share { batch, .. }) = &prepare.work else { return false };
+        if prepare.voters == 0 || prepare.term.is_some() {
+            return false;
+        }
+        let tables = self.replica.tables();
+        let held = |op: &Op<'_>| {
+            let (mut keys, mut bytes) = (0_usize, 0_usize);
+            M::keys(op, &mut |table, key| {
+                keys += 1;
+                bytes += tables.value_bytes(table, tables.hasher().hash(key), key);
+            });
+            (keys, bytes)
+        };
+        let brought = |op: Op<'_>| {
+            let moved = match held(&op) {
+                (2.., bytes) => bytes,
+                _ => 0,
+            };
+            let grown = if M::stretches(&op) > 0 { self.growth(&op) } else { 0 };
+            grown.saturating_add(moved + op.args.bytes().len())
+        };
+        let writes = || batch.iter().filter(|op| M::access(op.head.code) == Access::Write);
+        let mut written = None;
+        let replies = batch.iter().map(|op| {
+            M::reply_bytes(&op, &mut || {
+                let written = written
+                    .get_or_insert_with(|| writes().map(brought).fold(0, usize::saturating_add));
+                let (keys, bytes) = held(&op);
+                written.saturating_mul(keys).saturating_add(bytes)
+            })
+        });
+        replies.fold(0, usize::saturating_add)
+            > ANSWERS_TOGETHER_MAX / prepare.participants.len().max(1)
+    }
+
     /// How many bytes of the `room` for tables to grow a message takes here: for operations that
     /// stretch values, as far as that can be foreseen.
     ///
     /// # Errors
     /// The transaction that the message begins or goes on with, if it is going to need more than
     /// there is: for its operations, or for images that are longer than what they replace. Nothing is
-    /// noted. Its Coordinator ends it for good unless the decision is under way, which no share that
-    /// is refused so allows.
+    /// noted. Its Coordinator ends it for good: it cannot commit without this share.
     pub fn needs_memory(
         &mut self,
         message: &ToPartition,

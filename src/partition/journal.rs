@@ -6,9 +6,12 @@
 //! mutation hears of it when the entry comes out of the log under the term it went in. If another
 //! leader's entry stands in its place, it was surely not executed. If neither is known for too
 //! long, its outcome is unknown.
+//!
+//! The outcomes of transactions are *marks*. No client waits for them, so they ride at the head of
+//! whatever entry comes next, and get one of their own only when the partition is idle.
 
 use super::snapshots::ToArchive;
-use super::{Partition, PartitionEffect};
+use super::{Partition, PartitionEffect, STALLED_AFTER_MS};
 use crate::batch::Part;
 use crate::batch::machine::Machine;
 use crate::consensus::Confirmation;
@@ -17,7 +20,7 @@ use crate::consensus::{Envelope, Fetch, Group, Output, Persist, Position, Role, 
 use crate::ids::Term;
 use crate::ids::{Millis, NodeId, Now, PartitionId, TxnId};
 use crate::partition::bucket::Parked;
-use crate::partition::record::EntryWriter;
+use crate::partition::record::{EntryWriter, OutcomeMark};
 use crate::partition::replica::{Applied, AppliedAnswers, Mutation};
 use crate::rules::{Rule, kept};
 use crate::store::pulse;
@@ -33,6 +36,9 @@ const LEAP_TOLD_MS: u64 = 3_600_000;
 
 /// A lease with less left than this is renewed by a read under it.
 const RENEW_BELOW_MS: u64 = 150;
+
+/// Marks get an entry of their own at the second beat that finds them waiting.
+const MARKS_BEATS_MAX: u8 = 2;
 
 /// One operation of a parked batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +69,13 @@ pub enum Completion {
         /// The participant that asked.
         asker: PartitionId,
     },
+    /// The same, or the vote that stands, for a poll.
+    Poll {
+        /// The transaction.
+        txn: TxnId,
+        /// The primary, or none for the Coordinator.
+        asker: Option<PartitionId>,
+    },
     /// The same, among participants whose primary is gone.
     Know {
         /// The transaction.
@@ -78,6 +91,7 @@ pub(super) struct ProposedEntry {
     pub(super) position: Position,
     since: u64,
     pub(super) completions: Vec<Completion>,
+    marks: Vec<OutcomeMark>,
 }
 
 /// What became of an operation that was proposed.
@@ -137,6 +151,13 @@ pub struct Journal {
     writer: EntryWriter,
     /// What follows the mutations in `writer`, in their order.
     completions: Vec<Completion>,
+    /// Outcomes for the head of the next entry. They stay until the group takes one: their keys are
+    /// free already, and no write of those may get into the log before them.
+    marks: Vec<OutcomeMark>,
+    /// The beats that they have waited for.
+    marks_beats: u8,
+    /// Commits of a sole participant on their way: how many mutations were proposed with each, and when.
+    unlocked: VecDeque<(u64, u64)>,
     pub(super) flights: VecDeque<ProposedEntry>,
     proposed: u64,
     settled: u64,
@@ -166,6 +187,9 @@ impl Journal {
             group,
             writer: EntryWriter::new(),
             completions: Vec::new(),
+            marks: Vec::new(),
+            marks_beats: 0,
+            unlocked: VecDeque::new(),
             flights: VecDeque::new(),
             proposed: 0,
             settled: 0,
@@ -213,7 +237,7 @@ impl Journal {
 
     /// Whether nothing is on its way.
     pub fn is_calm(&self) -> bool {
-        self.writer.is_empty() && self.flights.is_empty()
+        self.writer.is_empty() && self.marks.is_empty() && self.flights.is_empty()
     }
 
     /// The entry that takes the next mutation is to be synced, whatever the partition's table says.
@@ -238,11 +262,55 @@ impl Journal {
         self.completions.push(completion);
     }
 
+    /// Takes an outcome for the head of the next entry.
+    pub(super) fn mark(&mut self, mark: OutcomeMark) {
+        self.marks.push(mark);
+    }
+
+    /// Counts a beat. Tells whether marks have waited long enough for an entry.
+    pub(super) fn age_marks(&mut self) -> bool {
+        self.marks_beats = self.marks_beats.saturating_add(u8::from(!self.marks.is_empty()));
+        self.marks_are_due()
+    }
+
+    fn marks_are_due(&self) -> bool {
+        self.marks_beats >= MARKS_BEATS_MAX
+    }
+
+    /// Gives the marks an entry of their own.
+    fn propose_marks(&mut self, stamp: Millis, mono: u64) {
+        self.marks_beats = 0;
+        if self.marks.is_empty() || !self.leads {
+            return;
+        }
+        let entry = EntryWriter::new().take_behind(&self.marks, stamp);
+        if let Some(position) = self.group.propose(entry) {
+            let (completions, marks) = (Vec::new(), std::mem::take(&mut self.marks));
+            self.flights.push_back(ProposedEntry { position, since: mono, completions, marks });
+        }
+    }
+
+    /// Begins to hand the office over, and tells whether it has. The heir gets the marks first: it
+    /// would lock their keys again and have to ask.
+    pub(super) fn transfer(&mut self, heir: ReplicaId) -> bool {
+        // No time is needed: commits run as of their prepares, and no client waits.
+        self.propose_marks(Millis(0), 0);
+        self.group.transfer(heir)
+    }
+
+    /// What was proposed last commits a transaction that holds no locks.
+    pub(super) fn note_unlocked(&mut self, mono: u64) {
+        self.unlocked.push_back((self.proposed, mono));
+    }
+
     /// Whether an operation may read what is applied: under a lease, and not behind what its own
-    /// batch has proposed.
+    /// batch has proposed. Nor behind a commit that is stalled: its client may be told that the outcome
+    /// is unknown, and a read has to be conclusive then.
     #[inline]
     pub fn may_read(&mut self, now: Now, waiter: OpWaiter) -> bool {
-        self.batch != Some(waiter.parked) && self.has_lease(now)
+        self.batch != Some(waiter.parked)
+            && self.unlocked.front().is_none_or(|(_, since)| now.mono < since + STALLED_AFTER_MS)
+            && self.has_lease(now)
     }
 
     /// Whether no other replica can lead now. Asks for a lease if there is none, or not for long.
@@ -272,18 +340,29 @@ impl Journal {
     /// Hands the open entry to the group. What it does not take comes back.
     fn propose_entry(&mut self, stamp: crate::ids::Millis, mono: u64) -> Vec<Completion> {
         if self.writer.is_empty() {
+            if self.marks_are_due() {
+                self.propose_marks(stamp, mono);
+            }
             return Vec::new();
         }
-        let entry = self.writer.take(stamp);
+        let mut marks = Vec::new();
+        if kept(Rule::OutcomeBeforeNextWrite) {
+            marks = std::mem::take(&mut self.marks);
+            self.marks_beats = 0;
+        }
+        let entry = self.writer.take_behind(&marks, stamp);
         pulse::copied(entry.len());
         let completions = std::mem::take(&mut self.completions);
         self.batch = None;
         match self.leads.then(|| self.group.propose(entry)).flatten() {
             Some(position) => {
-                self.flights.push_back(ProposedEntry { position, since: mono, completions });
+                self.flights.push_back(ProposedEntry { position, since: mono, completions, marks });
                 Vec::new()
             }
-            None => completions,
+            None => {
+                self.marks.append(&mut marks);
+                completions
+            }
         }
     }
 }
@@ -313,6 +392,9 @@ impl<M: Machine> Partition<M> {
         let mut output = std::mem::take(&mut turn.output);
         let result = self.drive(now, &mut output, effects, turn);
         turn.output = output;
+        if let Some(Journal { unlocked, settled, .. }) = self.journal.as_deref_mut() {
+            while unlocked.pop_front_if(|(proposed, _)| proposed <= settled).is_some() {}
+        }
         self.run_deferred(now, effects);
         result
     }
@@ -335,10 +417,9 @@ impl<M: Machine> Partition<M> {
     pub fn wants_turn(&self) -> bool {
         self.is_awaited()
             || self.replica().tables().has_news()
-            || self
-                .journal
-                .as_ref()
-                .is_some_and(|journal| !journal.writer.is_empty() || journal.group.has_output())
+            || self.journal.as_ref().is_some_and(|journal| {
+                !journal.writer.is_empty() || journal.marks_are_due() || journal.group.has_output()
+            })
     }
 
     /// Whether a turn would come to anything after the group was told something.
@@ -408,13 +489,13 @@ impl<M: Machine> Partition<M> {
         turn: &mut Turn,
     ) -> Result<(), String> {
         let Some(journal) = &mut self.journal else { return Ok(()) };
-        let mut own = None;
+        let (mut own, mut marks) = (None, Vec::new());
         while let Some(flight) = journal.flights.front()
             && flight.position.index <= index
         {
             let Some(flight) = journal.flights.pop_front() else { break };
             if flight.position == (Position { term, index }) {
-                own = Some(flight.completions);
+                (own, marks) = (Some(flight.completions), flight.marks);
             } else {
                 journal.settled += flight.completions.len() as u64;
                 lose(flight.completions, OpOutcome::Deposed, turn);
@@ -434,6 +515,9 @@ impl<M: Machine> Partition<M> {
         pulse::copied(entry.len());
         if let Err(damaged) = applied {
             return Err(format!("partition {}, entry {index}: {damaged}", self.id));
+        }
+        for OutcomeMark { txn, confirm_to, .. } in marks {
+            confirm_to.into_iter().for_each(|to| self.confirm_commit(txn, to, effects));
         }
         let (mut run, mut others) = (0, answers.applied.drain(..));
         let mut settled = 0;
@@ -480,6 +564,8 @@ impl<M: Machine> Partition<M> {
             journal.leads = false;
             let unproposed = std::mem::take(&mut journal.completions);
             journal.writer = EntryWriter::new();
+            journal.marks.clear();
+            journal.unlocked.clear();
             turn.office = Some(false);
             self.leave_office(effects);
             self.give_back(unproposed, effects, turn);
@@ -555,6 +641,7 @@ impl<M: Machine> Partition<M> {
                 // What waits for these asks again.
                 Completion::Decide(_)
                 | Completion::Tell { .. }
+                | Completion::Poll { .. }
                 | Completion::Know { .. }
                 | Completion::Nothing => {}
             }

@@ -11,11 +11,13 @@
 //!
 //!   section: | kind, 1 | bytes, 4 | what the kind says |
 //!      runs: | arguments, 4 | operations, 4 | ends | heads | argument bytes |
+//!     marks: | transaction, 22 | committed, 1 | ..
 //! ```
 //!
 //! Nearly everything in a log is single operations, so consecutive ones are one section, laid out
 //! as a [`crate::batch::Batch`] is: it is read back by copying the ends and the heads, and
-//! the arguments are used where they lie. Any other mutation is a section of its own.
+//! the arguments are used where they lie. Any other mutation is a section of its own. Marks,
+//! the outcomes that the leader has learnt since its last entry, come before all others.
 //!
 //! What is read is not believed: an entry that was damaged, or written by a version that knows
 //! more than this one, is an error and never a panic. It says nothing about *where* a log may be
@@ -25,18 +27,45 @@ use crate::batch::runs::{RUNS_BYTES, Runs};
 use crate::batch::{END_BYTES, HEAD_BYTES, Op, put_end, put_head};
 use crate::ids::{Incarnation, Millis, NodeId, PartitionId, TableIndex, TxnId};
 use crate::store::pages::Damaged;
-use crate::txn::protocol::{Claim, Prepare, Prepared, Verdict};
+use crate::txn::protocol::{Claim, Participants, Prepare, Prepared, Verdict};
 use crate::txn::share::{self, PreparedShare, TXN_BYTES, put_txn, read_txn};
 use bytes::Bytes;
 
 /// The format of an entry, its first byte.
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 /// In the first byte: the entry counts only once it is synced ([`must_sync`]).
 const SYNCED: u8 = 1 << 7;
 /// Bytes before the first section.
 const PREFIX_BYTES: usize = 9;
 /// Bytes of a section before its content.
 const SECTION_BYTES: usize = 5;
+
+/// Bytes of a mark.
+const MARK_BYTES: usize = TXN_BYTES + 1;
+
+/// An outcome that the leader has acted on, for the other replicas.
+#[derive(Debug)]
+pub struct OutcomeMark {
+    /// The transaction.
+    pub txn: TxnId,
+    /// How it has ended.
+    pub verdict: Verdict,
+    /// Whether it counts only once it is synced.
+    pub synced: bool,
+    /// The participants that are told once it is in the log. They are not written down.
+    pub confirm_to: Participants,
+}
+
+/// Marks as an entry holds them.
+#[derive(Clone, Copy, Debug)]
+pub struct OutcomeMarks<'a>(&'a [[u8; MARK_BYTES]]);
+
+impl OutcomeMarks<'_> {
+    /// Each of them, in order.
+    pub fn iter(&self) -> impl Iterator<Item = (TxnId, Verdict)> {
+        self.0.iter().filter_map(|mark| read_outcome(mark))
+    }
+}
 
 /// What a section holds.
 #[derive(Clone, Copy)]
@@ -48,6 +77,7 @@ enum SectionKind {
     Applied = 5,
     Began = 6,
     Share = 7,
+    Marks = 8,
 }
 
 /// Gathers mutations for the next entry. Recycled: [`EntryWriter::take`] leaves it empty, with its
@@ -134,13 +164,10 @@ impl EntryWriter {
 
     /// A transaction ends.
     pub fn decide(&mut self, txn: TxnId, verdict: Verdict) {
-        self.section(SectionKind::Decide, |out| {
-            put_txn(out, txn);
-            out.push(u8::from(verdict == Verdict::Commit));
-        });
+        self.section(SectionKind::Decide, |out| put_outcome(out, txn, verdict));
     }
 
-    /// A participant has applied commits that were decided here.
+    /// A participant has applied commits that are remembered here.
     pub fn applied(&mut self, txns: &[TxnId], from: PartitionId) {
         self.section(SectionKind::Applied, |out| {
             txns.iter().for_each(|txn| put_txn(out, *txn));
@@ -163,10 +190,22 @@ impl EntryWriter {
 
     /// The entry of all mutations since the last one, to be applied at `stamp`.
     pub fn take(&mut self, stamp: Millis) -> Bytes {
-        let mut entry = Vec::with_capacity(self.bytes());
-        let synced = if std::mem::take(&mut self.synced) { SYNCED } else { 0 };
-        entry.push(VERSION | synced);
+        self.take_behind(&[], stamp)
+    }
+
+    /// The same, with marks at its head.
+    pub fn take_behind(&mut self, marks: &[OutcomeMark], stamp: Millis) -> Bytes {
+        let marks_bytes = marks.len() * MARK_BYTES;
+        let section_bytes = if marks.is_empty() { 0 } else { SECTION_BYTES + marks_bytes };
+        let mut entry = Vec::with_capacity(self.bytes() + section_bytes);
+        let synced = std::mem::take(&mut self.synced) || marks.iter().any(|mark| mark.synced);
+        entry.push(if synced { VERSION | SYNCED } else { VERSION });
         entry.extend_from_slice(&stamp.0.to_le_bytes());
+        if !marks.is_empty() {
+            entry.push(SectionKind::Marks as u8);
+            entry.extend_from_slice(&(marks_bytes as u32).to_le_bytes());
+            marks.iter().for_each(|mark| put_outcome(&mut entry, mark.txn, mark.verdict));
+        }
         entry.extend_from_slice(&self.sections);
         self.sections.clear();
         self.sections.shrink_to(BUFFER_BYTES_KEPT);
@@ -225,7 +264,9 @@ pub enum Section<'a> {
     Share(PreparedShare<'a>),
     /// One that is not of operations alone.
     Prepare(Box<Prepare>, Vec<Claim>),
-    /// A transaction's end.
+    /// Outcomes that are certain.
+    Marks(OutcomeMarks<'a>),
+    /// A transaction's end, unless an earlier record stands against it.
     Decide(TxnId, Verdict),
     /// A participant's confirmations.
     Applied(Vec<TxnId>, PartitionId),
@@ -276,7 +317,10 @@ impl<'a> Entry<'a> {
             kind if kind == SectionKind::Runs as u8 => Runs::read(content, at).map(Section::Runs),
             kind if kind == SectionKind::Expire as u8 => read_expire(content),
             kind if kind == SectionKind::Prepare as u8 => read_prepare(content),
-            kind if kind == SectionKind::Decide as u8 => read_decide(content),
+            kind if kind == SectionKind::Decide as u8 => {
+                read_outcome(content).map(|(txn, verdict)| Section::Decide(txn, verdict))
+            }
+            kind if kind == SectionKind::Marks as u8 => read_marks(content),
             kind if kind == SectionKind::Applied as u8 => read_applied(content),
             kind if kind == SectionKind::Began as u8 => read_began(content),
             kind if kind == SectionKind::Share as u8 => {
@@ -298,14 +342,25 @@ fn read_prepare(content: &[u8]) -> Option<Section<'_>> {
     Some(Section::Prepare(Box::new(prepare), claims))
 }
 
-fn read_decide(content: &[u8]) -> Option<Section<'_>> {
+fn read_marks(content: &[u8]) -> Option<Section<'_>> {
+    let (marks, rest) = content.as_chunks::<MARK_BYTES>();
+    let is_whole = rest.is_empty() && marks.iter().all(|mark| read_outcome(mark).is_some());
+    is_whole.then_some(Section::Marks(OutcomeMarks(marks)))
+}
+
+fn put_outcome(out: &mut Vec<u8>, txn: TxnId, verdict: Verdict) {
+    put_txn(out, txn);
+    out.push(u8::from(verdict == Verdict::Commit));
+}
+
+fn read_outcome(content: &[u8]) -> Option<(TxnId, Verdict)> {
     let (txn, rest) = read_txn(content)?;
     let verdict = match rest {
         [0] => Verdict::Abort,
         [1] => Verdict::Commit,
         _ => return None,
     };
-    Some(Section::Decide(txn, verdict))
+    Some((txn, verdict))
 }
 
 fn read_applied(content: &[u8]) -> Option<Section<'_>> {

@@ -5,6 +5,11 @@
 //! so the same log gives the same replica. What only a leader has (locks, queues, parked requests)
 //! is in [`crate::partition`].
 //!
+//! There is one exception to that order. A leader that learns of a commit applies the intent's writes
+//! at once ([`Replica::apply_early`]), before the log has the outcome. The intent stays, without its
+//! writes, and keeps all entries off its keys until the outcome comes; and the writes run as of the
+//! prepare. So all replicas are alike again from there on, also one made of a snapshot in between.
+//!
 //! Three things here are a leader's memory all the same, because the tables and the ends are here. No
 //! mutation's outcome depends on them, and no snapshot holds them: the watched keys, the clients that
 //! wait for keys, and what a leader has heard of transactions that are over ([`Replica::done_below`]). The last may only make
@@ -29,13 +34,15 @@ use crate::store::tables::Access;
 use crate::store::tables::{KeyHasher, Tables};
 use crate::store::waiters::{Waiter, Waiters};
 use crate::store::watches::Watches;
-use crate::txn::protocol::{Claim, Granule, Prepare, Prepared, Verdict, Watched};
+use crate::txn::protocol::{
+    Claim, Granule, Knowledge, Participants, Prepare, Prepared, Verdict, Watched,
+};
 use crate::txn::share::{ClaimRef, Claims, PackedClaims, PrepareHead};
 use ends::Ends;
 use locked::Locked;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry as Place;
-use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
 
 /// One change of a replica, as the log holds it.
@@ -47,9 +54,10 @@ pub enum Mutation<'a> {
     Expire(TableIndex, &'a [u8]),
     /// A transaction's share becomes an intent.
     Prepare(Box<Prepare>, &'a [Claim]),
-    /// A transaction ends here.
+    /// A transaction ends here, unless it has ended before. An abort takes no voter's vote back: at a
+    /// voter it refuses a prepare that is not logged yet.
     Decide(TxnId, Verdict),
-    /// A participant has applied commits that were decided here.
+    /// A participant has applied commits that are remembered here.
     Applied(Vec<TxnId>, PartitionId),
     /// A node began a life: nothing of its earlier ones may prepare any more.
     Began(NodeId, Incarnation),
@@ -62,7 +70,7 @@ pub enum Applied {
     Done,
     /// A prepared share's replies.
     Voted(Replies),
-    /// Refused: the transaction is over, or an intent of another one is in the way.
+    /// Refused: the transaction is over, an intent of another one is in the way, or a vote stands.
     Refused,
     /// A prepared share whose replies are too long: it is not to be committed.
     TooMuch,
@@ -107,15 +115,20 @@ const REPLIES_BYTES_MAX: usize = 1 << 31;
 /// Bytes of buffers that are kept for the next entry's replies.
 pub const ANSWERS_BYTES_KEPT: usize = 1 << 20;
 
+/// The same for a reply that no client waits for.
+const UNHEARD_BYTES_KEPT: usize = 256;
+
 /// An uncommitted write of a prepared transaction, and the keys it keeps locked.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Intent {
     /// Its age, for the locks of a new leader.
     pub age: Age,
-    /// Where the decision is logged.
+    /// The participant that answers for the outcome.
     pub primary: PartitionId,
-    /// All participants, in order.
-    pub participants: Vec<PartitionId>,
+    /// All participants, the voters first.
+    pub participants: Participants,
+    /// How many of them are voters.
+    voters: u16,
     /// The life of the primary's node in which it prepared.
     pub primary_life: Incarnation,
     /// A participant's writes survive a loss of power, so this intent and its end do.
@@ -136,6 +149,8 @@ enum Writes {
     Share(#[serde(with = "serde_bytes")] Box<[u8]>),
     /// The outcome of a script.
     Outcome(Vec<Write>),
+    /// Nothing more: it is committed, and the tables show it.
+    Applied,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -145,12 +160,12 @@ enum Write {
     Run(Box<Batch>),
 }
 
-/// A commit that was decided here and is not applied everywhere yet.
+/// A commit that other participants may still ask about.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Outcome {
     /// Participants that have not confirmed.
-    pub unconfirmed: BTreeSet<PartitionId>,
-    /// When it was decided.
+    pub unconfirmed: Participants,
+    /// When it was logged.
     pub since: Millis,
 }
 
@@ -176,6 +191,8 @@ pub struct Replica<M> {
     snapshot: Option<u64>,
     /// Recycled.
     layout: Layout,
+    /// Takes replies that no client waits for.
+    unheard: Vec<u8>,
     machine: PhantomData<M>,
 }
 
@@ -194,6 +211,7 @@ impl<M: Machine> Replica<M> {
             heard: Ends::default(),
             snapshot: None,
             layout: Layout::default(),
+            unheard: Vec::new(),
             machine: PhantomData,
         }
     }
@@ -317,11 +335,6 @@ impl<M: Machine> Replica<M> {
         watched.iter().all(|key| tables.is_unchanged((key.table, &key.key), key.version, stamp))
     }
 
-    /// Whether any of the watched keys has expired by `stamp`.
-    pub fn has_expired_unseen(&self, watched: &[Watched], stamp: Millis) -> bool {
-        watched.iter().any(|key| self.tables.has_expired_unseen((key.table, &key.key), stamp))
-    }
-
     /// Begins the watches of a life of the node, and forgets old ones and the clients that wait.
     pub fn watch_from(&mut self, life: Incarnation) {
         *self.tables.waiters_mut() = Waiters::default();
@@ -351,6 +364,21 @@ impl<M: Machine> Replica<M> {
     /// enough not to propose it.
     pub fn is_over(&self, txn: TxnId) -> bool {
         self.finished.is_over(txn) || self.heard.is_over(txn)
+    }
+
+    /// Whether the log itself keeps this attempt from preparing.
+    pub fn is_closed(&self, txn: TxnId) -> bool {
+        self.finished.is_over(txn)
+    }
+
+    /// What is known of an attempt here, if anything is remembered.
+    pub fn knowledge(&self, txn: TxnId) -> Option<Knowledge> {
+        match self.intents.get(&txn) {
+            Some(intent) if intent.is_applied() => Some(Knowledge::Committed),
+            Some(_) => Some(Knowledge::Undecided),
+            None if self.outcomes.contains_key(&txn) => Some(Knowledge::Committed),
+            None => self.ended(txn).map(Knowledge::from),
+        }
     }
 
     /// The latest life of a node that the log knows of.
@@ -429,6 +457,13 @@ impl<M: Machine> Replica<M> {
                     }
                     self.stamp = self.stamp.max(stamp);
                     answers.applied.push(self.prepare(*prepare, &claims));
+                    continue;
+                }
+                Section::Marks(marks) => {
+                    self.stamp = self.stamp.max(stamp);
+                    if !marks.iter().all(|(txn, verdict)| self.mark(txn, verdict)) {
+                        return Err(Damaged::new(at, "the abort of a commit that is applied here"));
+                    }
                     continue;
                 }
                 Section::Decide(txn, verdict) => Mutation::Decide(txn, verdict),
@@ -523,11 +558,11 @@ impl<M: Machine> Replica<M> {
                 Applied::Done
             }
             Mutation::Prepare(prepare, claims) => self.prepare(*prepare, claims),
-            Mutation::Decide(txn, verdict) => self.decide(txn, verdict, stamp),
+            Mutation::Decide(txn, verdict) => self.decide(txn, verdict),
             Mutation::Applied(txns, from) => {
                 for txn in txns {
                     if let Place::Occupied(mut outcome) = self.outcomes.entry(txn) {
-                        outcome.get_mut().unconfirmed.remove(&from);
+                        outcome.get_mut().unconfirmed.retain(|id| *id != from);
                         if outcome.get().unconfirmed.is_empty() {
                             outcome.remove();
                         }
@@ -553,7 +588,7 @@ impl<M: Machine> Replica<M> {
     }
 
     /// Whether an intent locks the key, if only for reading.
-    fn locks_key(&self, table: TableIndex, key: &[u8]) -> bool {
+    pub fn locks_key(&self, table: TableIndex, key: &[u8]) -> bool {
         self.locked.may_lock(self.tables.hasher().hash(key))
             && self.intents.values().any(|intent| intent.claims_key((table, key)))
     }
@@ -620,20 +655,50 @@ impl<M: Machine> Replica<M> {
         (ops, bytes): (Laid<'_>, &[u8]),
         replies: bool,
     ) -> Applied {
-        if let Some(intent) = self.intents.get(&head.txn) {
-            // Its keys are locked since, so it still replies what it did.
-            let since = intent.since;
-            return Applied::vote(self.evaluate(ops, since));
+        if self.intents.contains_key(&head.txn) {
+            return Applied::Voted(self.replies_of(head.txn));
         }
         if !self.may_prepare(head, claims) {
             return Applied::Refused;
         }
+        let participants: Participants = participants.collect();
+        let (since, replies) = (self.moment_of(head), replies && head.replies);
+        // What looks at a whole partition replies as of before the share, so that is rehearsed.
+        let is_keyed = || ops.heads(0, ops.len()).all(|op| M::scope(op.code) == Scope::Keys);
+        if is_sole(head, &participants) && is_keyed() {
+            self.finished.finish(head.txn, Verdict::Commit);
+            if replies {
+                return Applied::Voted(self.run_share(ops, since));
+            }
+            self.run_writes(ops, since);
+            return Applied::Voted(Replies::default());
+        }
         let replies = match replies {
-            true => self.evaluate(ops, self.stamp),
+            true => self.evaluate(ops, since),
             false => Ok(Replies::default()),
         };
-        self.intend(head, participants.collect(), claims.into(), Writes::Share(bytes.into()));
-        Applied::vote(replies)
+        self.intend(head, participants, claims.into(), Writes::Share(bytes.into()));
+        match replies {
+            Ok(replies) => Applied::Voted(replies),
+            Err(TooMuch) if head.voters > 0 => Applied::Voted(untold::<M>(ops)),
+            Err(TooMuch) => Applied::TooMuch,
+        }
+    }
+
+    /// The moment as of which a share runs.
+    fn moment_of(&self, head: PrepareHead) -> Millis {
+        head.checked.map_or(self.stamp, |checked| checked.min(self.stamp))
+    }
+
+    /// What an intent that is not applied replies: its keys are locked, so it is what it replied when
+    /// it was prepared.
+    pub fn replies_of(&mut self, txn: TxnId) -> Replies {
+        let share = self.intents.get(&txn).and_then(|intent| match &intent.writes {
+            Writes::Share(bytes) => Some((Runs::read(bytes, 0)?.to_batch().ok()?, intent.since)),
+            Writes::Outcome(_) | Writes::Applied => None,
+        });
+        let Some((batch, since)) = share else { return Replies::default() };
+        self.evaluate(batch.laid(), since).unwrap_or_else(|_| untold::<M>(batch.laid()))
     }
 
     fn may_prepare(&mut self, head: PrepareHead, claims: Claims<'_>) -> bool {
@@ -645,69 +710,119 @@ impl<M: Machine> Replica<M> {
         !kept(Rule::LocksAreAuthoritative) || !claims.iter().any(|claim| self.locks(claim))
     }
 
+    /// Keeps an intent. That of a sole participant is committed with that.
     fn intend(
         &mut self,
         head: PrepareHead,
-        participants: Vec<PartitionId>,
+        participants: Participants,
         claims: PackedClaims,
         writes: Writes,
     ) {
-        let PrepareHead { txn, age, primary, primary_life, synced, .. } = head;
-        let since = self.stamp;
-        let intent =
-            Intent { age, primary, participants, primary_life, synced, claims, since, writes };
+        let PrepareHead { txn, age, primary, primary_life, synced, voters, .. } = head;
+        let since = self.moment_of(head);
+        if is_sole(head, &participants) {
+            self.write(writes, since);
+            return self.finished.finish(txn, Verdict::Commit);
+        }
+        let intent = Intent {
+            age,
+            primary,
+            participants,
+            voters,
+            primary_life,
+            synced,
+            claims,
+            since,
+            writes,
+        };
         self.add_intent(txn, Box::new(intent));
     }
 
-    fn decide(&mut self, txn: TxnId, verdict: Verdict, stamp: Millis) -> Applied {
-        if verdict == Verdict::Commit && !kept(Rule::CommitNeedsIntent) {
-            if let Some(intent) = self.take_intent(txn) {
-                self.commit(txn, *intent, stamp);
+    fn decide(&mut self, txn: TxnId, verdict: Verdict) -> Applied {
+        let intent = self.intents.get(&txn);
+        let has_voted = intent.is_some_and(|intent| intent.voters().contains(&self.id));
+        let verdict = match (verdict, self.knowledge(txn)) {
+            (Verdict::Abort, _) if has_voted && kept(Rule::FirstRecordStands) => {
+                return Applied::Refused;
             }
-            self.finished.finish(txn, Verdict::Commit);
-            return Applied::Stands(Verdict::Commit);
-        }
-        if kept(Rule::FirstDecisionStands) {
-            if self.outcomes.contains_key(&txn) {
+            _ if intent.is_some() => verdict,
+            (Verdict::Commit, _) if !kept(Rule::CommitNeedsIntent) => Verdict::Commit,
+            (_, Some(Knowledge::Committed)) if kept(Rule::FirstDecisionStands) => {
                 return Applied::Stands(Verdict::Commit);
-            }
-            if let Some(ended) = self.ended(txn) {
-                return Applied::Stands(ended);
-            }
-        }
-        let intent = self.take_intent(txn);
-        let verdict = match intent {
-            Some(intent) if verdict == Verdict::Commit => {
-                self.commit(txn, *intent, stamp);
-                Verdict::Commit
             }
             _ => Verdict::Abort,
         };
-        self.finished.finish(txn, verdict);
+        self.mark(txn, verdict);
         Applied::Stands(verdict)
+    }
+
+    /// Ends an attempt whose outcome is certain. False if the tables contradict it, which takes a
+    /// voter that has lost what it had logged.
+    fn mark(&mut self, txn: TxnId, verdict: Verdict) -> bool {
+        self.finished.finish(txn, verdict);
+        let Some(intent) = self.take_intent(txn) else { return true };
+        if verdict == Verdict::Abort {
+            return !intent.is_applied();
+        }
+        let unconfirmed = intent.askers(self.id);
+        if !unconfirmed.is_empty() {
+            self.outcomes.insert(txn, Outcome { unconfirmed, since: self.stamp });
+        }
+        self.write(intent.writes, intent.since);
+        true
+    }
+
+    /// Applies the writes of an intent that is known to be committed, ahead of the log.
+    pub fn apply_early(&mut self, txn: TxnId) {
+        let Some(intent) = self.intents.get_mut(&txn) else { return };
+        let left = match &intent.writes {
+            Writes::Share(bytes) if !kept(Rule::IntentsAreAppliedOnce) => {
+                Writes::Share(bytes.clone())
+            }
+            _ => Writes::Applied,
+        };
+        let (writes, since) = (std::mem::replace(&mut intent.writes, left), intent.since);
+        self.write(writes, since);
+    }
+
+    /// Runs a share that is committed, for a client that waits.
+    fn run_share(&mut self, ops: Laid<'_>, stamp: Millis) -> Replies {
+        let (mut replies, mut answered) = (Replies::default(), AnswerBytes::default());
+        let mut rest = ops.iter();
+        while let Some(op) = rest.next() {
+            self.tables.begin(stamp, M::access(op.head.code));
+            M::run(&op, &mut self.tables, stamp, &mut replies.bytes);
+            if answered.end(&mut replies).is_err() {
+                rest.for_each(|op| self.run_write(&op, stamp));
+                return untold::<M>(ops);
+            }
+        }
+        replies
     }
 
     /// Runs what operations write, their replies long given.
     fn run_writes(&mut self, ops: Laid<'_>, stamp: Millis) {
-        let mut reply = Vec::new();
-        for op in ops.iter().filter(|op| M::access(op.head.code) == Access::Write) {
+        ops.iter().for_each(|op| self.run_write(&op, stamp));
+    }
+
+    fn run_write(&mut self, op: &Op<'_>, stamp: Millis) {
+        if M::access(op.head.code) == Access::Write {
             self.tables.begin(stamp, Access::Write);
-            M::run(&op, &mut self.tables, stamp, &mut reply);
-            reply.clear();
+            M::run(op, &mut self.tables, stamp, &mut self.unheard);
+            self.unheard.clear();
+            self.unheard.shrink_to(UNHEARD_BYTES_KEPT);
         }
     }
 
-    fn commit(&mut self, txn: TxnId, intent: Intent, stamp: Millis) {
-        let stamp = stamp.max(intent.since);
-        match intent.writes {
+    /// Changes the tables as a commit does, as of its prepare: replicas do it at different times.
+    fn write(&mut self, writes: Writes, since: Millis) {
+        match writes {
             Writes::Share(bytes) => {
                 let mut layout = std::mem::take(&mut self.layout);
                 let ops = Runs::read(&bytes, 0).and_then(|runs| runs.lay_out(&mut layout).ok());
                 assert!(ops.is_some(), "an intent holds what was read when it was prepared");
                 if let Some(ops) = ops {
-                    let mut heads = ops.heads(0, ops.len());
-                    let whole = heads.any(|head| M::scope(head.code) == Scope::Partition);
-                    self.run_writes(ops, if whole { stamp } else { intent.since });
+                    self.run_writes(ops, since);
                 }
                 self.layout = layout;
             }
@@ -715,31 +830,62 @@ impl<M: Machine> Replica<M> {
                 for write in writes {
                     match write {
                         Write::State(image) => {
-                            self.tables.begin(stamp, Access::Write);
+                            self.tables.begin(since, Access::Write);
                             self.tables.install(image);
                         }
-                        Write::Run(batch) => self.run_writes(batch.laid(), stamp),
+                        Write::Run(batch) => self.run_writes(batch.laid(), since),
                     }
                 }
             }
-        }
-        if intent.primary == self.id && kept(Rule::OutcomesAreRemembered) {
-            let mut unconfirmed: BTreeSet<PartitionId> = intent.participants.into_iter().collect();
-            unconfirmed.remove(&self.id);
-            if !unconfirmed.is_empty() {
-                self.outcomes.insert(txn, Outcome { unconfirmed, since: stamp });
-            }
+            Writes::Applied => {}
         }
     }
 }
 
-impl Applied {
-    fn vote(replies: Result<Replies, TooMuch>) -> Applied {
-        replies.map_or(Applied::TooMuch, Applied::Voted)
+/// [`Prepare::is_sole`], of one that is read from the log.
+fn is_sole(head: PrepareHead, participants: &[PartitionId]) -> bool {
+    head.voters == 1 && participants.len() == 1
+}
+
+/// In the place of replies that have turned out too long when the vote could not be taken back.
+fn untold<M: Machine>(ops: Laid<'_>) -> Replies {
+    let mut replies = Replies::default();
+    for op in ops.iter() {
+        M::refuse(&too_long::<M>(op.head), &mut replies.bytes);
+        replies.end();
     }
+    replies
 }
 
 impl Intent {
+    /// The participants whose prepares commit it; none if a decision does.
+    pub fn voters(&self) -> &[PartitionId] {
+        self.participants.get(..usize::from(self.voters)).unwrap_or(&self.participants)
+    }
+
+    /// Whether it is committed and the tables show it, though the log does not say so yet.
+    pub fn is_applied(&self) -> bool {
+        matches!(self.writes, Writes::Applied)
+    }
+
+    /// The participants that may ask `own` for the outcome: all ask the primary, and that asks the
+    /// voters.
+    fn askers(&self, own: PartitionId) -> Participants {
+        if own == self.primary && kept(Rule::OutcomesAreRemembered) {
+            return self.participants.iter().copied().filter(|id| *id != own).collect();
+        }
+        let is_polled = own != self.primary && self.voters().contains(&own);
+        Participants::from_iter((is_polled && kept(Rule::VotersRemember)).then_some(self.primary))
+    }
+
+    /// The participants that `own` may ask, and that remember a commit for it.
+    pub fn asked_by(&self, own: PartitionId) -> Participants {
+        match own == self.primary {
+            true => self.voters().iter().copied().filter(|id| *id != own).collect(),
+            false => Participants::from_slice(&[self.primary]),
+        }
+    }
+
     /// The keys locked, those only read among them.
     pub fn claims(&self) -> Vec<Claim> {
         self.claims.borrow().iter().map(Claim::from).collect()

@@ -312,7 +312,8 @@ fn share(
 }
 
 /// `TXN "OPERATION".. [primary=ID] [with="ID.."] [life=LIFE] [term=TERM] [age=TIME] [below=SEQUENCE]
-/// [images="KEY=VALUE.."] [claims="w.KEY.."] [watched="KEY.."] [synced=true]`, and what it claims.
+/// [images="KEY=VALUE.."] [claims="w.KEY.."] [watched="KEY.."] [synced=true] [voters=COUNT]`,
+/// and what it claims.
 fn prepare_from(
     args: &mut Args<'_>,
     own: PartitionId,
@@ -329,7 +330,7 @@ fn prepare_from(
     let term: u64 = args.key("term", 0)?;
     let images = images_from(&args.key("images", String::new())?);
     let (primary_life, done_below) = (Incarnation(args.key("life", 1)?), args.key("below", 0)?);
-    let synced = args.key("synced", false)?;
+    let (synced, voters) = (args.key("synced", false)?, args.key("voters", 0)?);
     let mut share = share(args, own, hasher, versions)?;
     share.claims.extend(images.iter().map(|image| Claim {
         granule: Granule::Key(image.table, image.key.clone()),
@@ -346,7 +347,9 @@ fn prepare_from(
         age: age(txn, time),
         primary,
         primary_life,
-        participants,
+        participants: participants.into(),
+        voters,
+        checked: None,
         synced,
         term: (term > 0).then_some(Term(term)),
         work,
@@ -376,7 +379,8 @@ fn contents(replica: &Replica<Redis>) -> Vec<String> {
     }
     for (txn, intent) in replica.intents() {
         lines.push(format!(
-            "intent of {}, prepared at {}, primary p{}: {}",
+            "{}intent of {}, prepared at {}, primary p{}: {}",
+            if intent.is_applied() { "applied " } else { "" },
             name(*txn),
             intent.since.0,
             intent.primary,
@@ -422,6 +426,8 @@ fn to_coordinator(message: &ToCoordinator) -> String {
         ToCoordinator::Changed { txn } => format!("{} has lost a watched key", name(*txn)),
         ToCoordinator::Full { txn } => format!("{} needs memory that there is not", name(*txn)),
         ToCoordinator::TooMuch { txn } => format!("{} asks for too much", name(*txn)),
+        ToCoordinator::Lengthy { txn } => format!("{} may have long replies", name(*txn)),
+        ToCoordinator::Pending { txn, .. } => format!("the poll of {} has arrived", name(*txn)),
         ToCoordinator::Decided { txn, verdict } => {
             format!("{} is decided: {}", name(*txn), ended(*verdict))
         }
@@ -452,6 +458,10 @@ fn to_partition(message: &ToPartition) -> String {
                 Incarnation(life) => format!(" in life {life} of your node"),
             };
             format!("p{asker} asks its primary what became of {}{life}", name(*txn))
+        }
+        ToPartition::Poll { txn, .. } => format!("vote on {} now", name(*txn)),
+        ToPartition::Polled { txn, from, knowledge } => {
+            format!("the log of p{from} says of {}: {}", name(*txn), known(*knowledge))
         }
         ToPartition::Lost { txn } => format!("the outcome of {} was lost", name(*txn)),
         ToPartition::Inquire { txn, asker } => {

@@ -27,7 +27,7 @@ use crate::store::tables::{KeyHasher, Tables};
 use serde::{Deserialize, Serialize};
 
 const MAGIC: [u8; 4] = *b"QRSN";
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 /// Bytes before the first block.
 const PREFIX_BYTES: usize = 5;
 /// What a snapshot begins with.

@@ -72,6 +72,7 @@ impl World {
         }
         self.check_alike()?;
         self.check_whole(&lists)?;
+        self.check_conclusive(&lists)?;
         if self.kind == Kind::Lossy { Ok(()) } else { self.check_order(&lists) }
     }
 
@@ -132,6 +133,20 @@ impl World {
                     return Err(format!("refused and applied: {request:?}"));
                 }
                 _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// A transaction whose outcome was called unknown is seen by every later request, or by none.
+    fn check_conclusive(&self, lists: &[Vec<u32>]) -> Result<(), String> {
+        for unknown in self.requests.iter().filter(|request| request.is_given_up) {
+            let misses = |(key, seen): (&usize, &Vec<u32>)| {
+                lists[*key].contains(&unknown.tag) && !seen.contains(&unknown.tag)
+            };
+            let mut later = self.requests.iter().filter(|later| later.begun > unknown.ended);
+            if let Some(later) = later.find(|later| later.seen.iter().any(misses)) {
+                return Err(format!("{unknown:?} took effect after {later:?}"));
             }
         }
         Ok(())

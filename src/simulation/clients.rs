@@ -1,8 +1,8 @@
 //! Clients: what they ask for, and what they are told.
 
 use super::lists::{
-    APPEND, APPEND_ALONE, APPEND_IF_EVEN, APPEND_REST_IF_EVEN, ASK_IF_EVEN, READ, READ_AND_APPEND,
-    batch, key_name, key_word, read_and_append,
+    APPEND, APPEND_ALONE, APPEND_AS_ONE, APPEND_IF_EVEN, APPEND_IN_TXN, APPEND_REST_IF_EVEN,
+    ASK_IF_EVEN, READ, READ_AND_APPEND, batch, key_name, key_word, read_and_append,
 };
 use super::network::{Actor, Message};
 use super::pipelines::Asker;
@@ -32,6 +32,8 @@ pub(super) struct Request {
     pub(super) begun: usize,
     pub(super) ended: usize,
     pub(super) outcome: Outcome,
+    /// Its Coordinator has said that the outcome is unknown.
+    pub(super) is_given_up: bool,
     /// What it saw of each key.
     pub(super) seen: BTreeMap<usize, Vec<u32>>,
     /// Which node was asked.
@@ -56,6 +58,7 @@ impl Request {
             begun: step,
             ended: usize::MAX,
             outcome: Outcome::Open,
+            is_given_up: false,
             seen: BTreeMap::new(),
             node,
             turned_away: 0,
@@ -67,7 +70,7 @@ impl Request {
 pub(super) fn work_of(keys: &[usize], code: OpCode, tag: u32, watched: &[(usize, u64)]) -> Work {
     let mode = match code {
         READ => Mode::Read,
-        APPEND | APPEND_ALONE | READ_AND_APPEND => Mode::Write,
+        APPEND | APPEND_ALONE | APPEND_IN_TXN | APPEND_AS_ONE | READ_AND_APPEND => Mode::Write,
         ASK_IF_EVEN => Mode::Ask,
         _ => Mode::Gather,
     };
@@ -97,7 +100,7 @@ pub(super) fn work_of(keys: &[usize], code: OpCode, tag: u32, watched: &[(usize,
         });
         let batch = match code {
             READ_AND_APPEND => read_and_append(id, keys[0], &own, tag),
-            APPEND_ALONE => batch(APPEND, id, &own, tag),
+            APPEND_ALONE | APPEND_IN_TXN | APPEND_AS_ONE => batch(APPEND, id, &own, tag),
             code => batch(code, id, &own, tag),
         };
         let whole = Claim { granule: Granule::Whole, access: Access::Write };
@@ -109,7 +112,7 @@ pub(super) fn work_of(keys: &[usize], code: OpCode, tag: u32, watched: &[(usize,
         Mode::Gather | Mode::Ask => batch(code, PartitionId(0), keys, tag),
         _ => Batch::new(),
     };
-    Work { mode, shares, script, is_one: false }
+    Work { mode, shares, script, is_one: code == APPEND_AS_ONE }
 }
 
 impl World {
@@ -124,7 +127,7 @@ impl World {
         let tag = self.requests.len() as u32;
         let partitions: BTreeSet<PartitionId> = keys.iter().map(|key| partition_of(*key)).collect();
         let request = tag as usize;
-        let alone = partitions.len() == 1;
+        let alone = partitions.len() == 1 && !matches!(code, APPEND_IN_TXN | APPEND_AS_ONE);
         self.requests.push(Request::begun(tag, keys.to_vec(), code, self.step, node));
         if alone {
             self.ask_alone(request, self.leader(node, partition_of(keys[0])));
@@ -187,7 +190,11 @@ impl World {
                 Outcome::Done
             }
             Ended::Refused(_) | Ended::Changed => Outcome::Refused,
-            Ended::Unknown(_) => Outcome::Unknown,
+            Ended::Unknown(_) => {
+                let request = &mut self.requests[request];
+                request.is_given_up = request.outcome == Outcome::Open;
+                Outcome::Unknown
+            }
         };
         self.end(request, outcome);
         self.on_flown(request);

@@ -33,6 +33,11 @@ pub(super) const TO_LIVE_MS: u64 = 500;
 /// over several partitions only.
 pub(super) const ASK_IF_EVEN: OpCode = OpCode(8);
 
+/// Appends in a transaction, also where there is one partition only. Its operations are [`APPEND`].
+pub(super) const APPEND_IN_TXN: OpCode = OpCode(9);
+/// The same, as the parts of one operation: it ends by a decision.
+pub(super) const APPEND_AS_ONE: OpCode = OpCode(10);
+
 /// The reply of an operation that was not carried out. None of these says so by itself.
 pub const FAILED: &[u8] = b"failed";
 

@@ -1,6 +1,7 @@
 //! Each rule of the protocol, broken: a mutant, which has to be caught.
 
 use super::schedule::hunt;
+use super::scripted::voting;
 use super::world::Kind;
 use super::{copies, scripted, steps};
 use crate::consensus::rules::GroupRule;
@@ -35,6 +36,18 @@ fn caught_by(rule: Rule) -> CaughtBy {
         | Rule::OldIntentsAsk => Seeds(Kind::Single, 0..100),
         Rule::ExecutedIsAnswered | Rule::PipelinesKeepOrder => Seeds(Kind::Single, 0..100),
         Rule::CommitNeedsIntent => Seeds(Kind::Single, 0..1000),
+        Rule::FirstRecordStands => Scripted(voting::a_poll_follows_a_prepare_into_the_log),
+        Rule::RefusalIsLoggedBeforeSaid => Scripted(voting::a_prepare_comes_after_the_poll),
+        Rule::RefusalsAnswerThePrepare => Scripted(voting::a_former_leader_is_polled),
+        Rule::AllPreparedIsCommitted => Scripted(voting::a_wound_comes_before_the_last_vote),
+        Rule::VotersPrepareLast => Scripted(voting::a_cache_never_hears_of_its_share),
+        Rule::OutcomeBeforeNextWrite | Rule::IntentsAreAppliedOnce => {
+            Scripted(voting::a_write_follows_a_commit_at_once)
+        }
+        Rule::VotersRemember => Scripted(voting::a_primary_polls_after_the_next_transaction),
+        Rule::FloorClosesAttempts => {
+            Scripted(voting::a_prepare_comes_when_its_refusal_is_forgotten)
+        }
         Rule::TurnedAwayInOrder => Scripted(scripted::a_pipeline_waits_through_a_vain_transfer),
         Rule::LivesAreCounted => Scripted(scripted::a_coordinator_comes_back_an_hour_behind),
         Rule::UnloggedLocksGoWithCoordinator => Struck(steps::GATHERED),

@@ -3,7 +3,8 @@
 use super::clients::Outcome;
 use super::disk::sync_ms;
 use super::lists::{
-    APPEND, APPEND_ALONE, APPEND_IF_EVEN, APPEND_REST_IF_EVEN, ASK_IF_EVEN, READ, READ_AND_APPEND,
+    APPEND, APPEND_ALONE, APPEND_AS_ONE, APPEND_IF_EVEN, APPEND_IN_TXN, APPEND_REST_IF_EVEN,
+    ASK_IF_EVEN, READ, READ_AND_APPEND,
 };
 use super::network::{Actor, to_clients};
 use super::world::{DATA, KEYS, Kind, NODES, PARTITIONS, World, partition_of};
@@ -213,6 +214,8 @@ impl World {
             READ_AND_APPEND if alone => READ,
             APPEND_REST_IF_EVEN if keys.len() == 1 => READ,
             APPEND if !alone && self.clock_rng.one_in(4) => APPEND_ALONE,
+            APPEND if self.clock_rng.one_in(6) => APPEND_AS_ONE,
+            APPEND if alone && self.clock_rng.one_in(2) => APPEND_IN_TXN,
             APPEND_IF_EVEN if !alone && self.clock_rng.one_in(2) => ASK_IF_EVEN,
             code => code,
         };

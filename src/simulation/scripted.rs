@@ -4,9 +4,11 @@
 //! They run as [`steps`](super::steps) does, round by round, with some links slower than others:
 //! what is *held* between two actors is delivered once it is *let go*.
 
+pub(super) mod voting;
+
 use super::clients::Outcome;
 use super::lists::{
-    APPEND, APPEND_ALONE, APPEND_IF_EVEN, EXPIRE, READ, READ_AND_APPEND, TO_LIVE_MS,
+    APPEND, APPEND_ALONE, APPEND_AS_ONE, APPEND_IF_EVEN, EXPIRE, READ, READ_AND_APPEND, TO_LIVE_MS,
 };
 use super::network::{Actor, Message};
 use super::steps::{BYSTANDER, COORDINATOR, REST_MS, Run};
@@ -211,7 +213,8 @@ pub(super) fn an_intent_of_a_fast_leader() -> Result<(), String> {
     let id = PartitionId(1);
     let mut run = Run::with_clocks([0, 30_000, 0, 0, 0])?;
     run.hold(Actor::Bucket(0, 0), Actor::Coordinator(COORDINATOR));
-    run.ask(&BOTH, APPEND, COORDINATOR);
+    // A primary that has polled tells the outcome without being asked. This one does not.
+    run.ask(&BOTH, APPEND_AS_ONE, COORDINATOR);
     run.until(SOON_MS, |run| run.is_locked(1, id))?;
     run.pass_time(MOMENT_MS);
     run.elect(2, id)?;

@@ -12,7 +12,7 @@
 //! participants have asked their primary, which they do [`RESOLVE_AFTER_MS`] later.
 
 use super::clients::Outcome;
-use super::lists::{APPEND, APPEND_REST_IF_EVEN, READ, WATCH, batch};
+use super::lists::{APPEND, APPEND_AS_ONE, APPEND_IN_TXN, APPEND_REST_IF_EVEN, READ, WATCH, batch};
 use super::network::Actor;
 use super::world::{DATA, Kind, NODES, World, partition_of};
 use crate::batch::OpCode;
@@ -67,10 +67,11 @@ const FAULTS: [Fault; 6] = [
     Fault::Paused { ms: LONG_PAUSE_MS },
 ];
 
-/// A transaction over all partitions.
+/// A transaction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Story {
     code: OpCode,
+    keys: &'static [usize],
     /// The node that coordinates it.
     at: usize,
     /// Whether its first key is watched.
@@ -88,9 +89,11 @@ enum Rival {
     Transaction,
 }
 
-const PLAIN: Story = Story { code: APPEND, at: COORDINATOR, watched: false, rival: Rival::None };
+const PLAIN: Story =
+    Story { code: APPEND, keys: &TXN_KEYS, at: COORDINATOR, watched: false, rival: Rival::None };
 
 pub(super) const GATHERED: Story = Story { code: APPEND_REST_IF_EVEN, ..PLAIN };
+const DECIDED: Story = Story { code: APPEND_AS_ONE, ..PLAIN };
 const READING: Story = Story { code: READ, rival: Rival::Transaction, ..PLAIN };
 const WATCHED: Story = Story { watched: true, ..PLAIN };
 pub(super) const OVERTAKEN: Story = Story { rival: Rival::Append, ..WATCHED };
@@ -182,7 +185,7 @@ impl Run {
             });
             watched.push((first, u64::from_le_bytes(reply[..].try_into().unwrap())));
         }
-        self.world.ask_for(&TXN_KEYS, story.code, story.at, &watched);
+        self.world.ask_for(story.keys, story.code, story.at, &watched);
         match story.rival {
             Rival::None => {}
             Rival::Append => self.world.ask_for(&[first], APPEND, leader, &[]),
@@ -516,6 +519,16 @@ fn a_write_coordinated_where_its_primary_is_led_is_whole() {
 }
 
 #[test]
+fn a_write_that_ends_by_a_decision_is_whole() {
+    survives(DECIDED);
+}
+
+#[test]
+fn a_write_of_a_sole_participant_is_applied_once() {
+    survives(Story { code: APPEND_IN_TXN, keys: &[0], rival: Rival::Append, ..PLAIN });
+}
+
+#[test]
 fn a_gathered_write_struck_at_any_step_is_whole() {
     survives(GATHERED);
 }
@@ -540,8 +553,8 @@ fn the_rules_that_guard_against_strikes_are_missed() {
     let guards = [
         (Rule::LocksAreAuthoritative, READING),
         (Rule::UnloggedLocksGoWithCoordinator, GATHERED),
-        (Rule::CommitNeedsIntent, PLAIN),
-        (Rule::FirstDecisionStands, PLAIN),
+        (Rule::CommitNeedsIntent, DECIDED),
+        (Rule::FirstDecisionStands, DECIDED),
         (Rule::PrimaryDrives, PLAIN),
         (Rule::OldIntentsAsk, PLAIN),
         (Rule::GrantsWaitForProposed, OVERTAKEN),

@@ -83,9 +83,10 @@ struct Record {
     clean: bool,
 }
 
-/// What is written and read. Of the formats before, nothing is read: values were encoded otherwise.
-const FORMAT: &str = "3";
-const EARLIER: [&str; 2] = ["1", "2"];
+/// What is written and read. Of the formats before, nothing is read: values or transactions were
+/// encoded otherwise.
+const FORMAT: &str = "4";
+const EARLIER: [&str; 3] = ["1", "2", "3"];
 const IDENTITY: &str = "identity";
 const SYNCED: &str = "synced";
 const HEAD: &str = "# Whose data this directory holds. Kept by the node; do not edit.\n";

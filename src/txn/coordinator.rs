@@ -1,9 +1,9 @@
-//! The Coordinator's side of transactions over several partitions: two-phase locking and
-//! two-phase commit, as messages in and effects out.
+//! The Coordinator's side of transactions over several partitions: two-phase locking and a
+//! commit in one round, as messages in and effects out.
 //!
 //! ```text
 //!  Read    Lock everywhere ─ all Granted ─▶ Confirm everywhere ─ all held ─▶ reply
-//!  Write   Prepare everywhere ─ all Voted ─▶ Decide at the primary ─ Decided ─▶ reply, Decide to the rest
+//!  Write   Prepare everywhere ─ all Voted ─▶ reply, tell the outcome ([`voting`])
 //!  Gather  Lock everywhere ─ all Granted ─▶ evaluate the script here ─▶ Prepare with the outcome, as Write
 //!  Ask     Lock everywhere ─ all Granted ─▶ conclude from the answers ─▶ Prepare what follows, as Write
 //! ```
@@ -13,12 +13,13 @@
 //! the grant, and a script runs each operation at the stamp of its keys.
 //!
 //! A wound, a refused vote or a lost lock aborts the attempt and begins another with the same age:
-//! a transaction only grows older against its rivals, so it gets through. Once the decision was
-//! sent to the primary the attempt can no longer be taken back, and if the primary is lost then,
-//! the client is told that the outcome is unknown.
+//! a transaction only grows older against its rivals, so it gets through. Once the voters were
+//! asked to prepare, or the primary to decide, the Coordinator can no longer take the attempt back.
+//! If it cannot learn what became of it, the client is told that the outcome is unknown.
 
 mod gather;
 mod reach;
+mod voting;
 
 use crate::batch::Replies;
 use crate::batch::machine::{AnswerBytes, Effort, Machine};
@@ -32,12 +33,13 @@ use crate::store::key_state::KeyState;
 use crate::store::tables::KeyHasher;
 use crate::txn::patience::Patience;
 use crate::txn::protocol::{
-    Decide, Ended, Knowledge, Lock, Mode, Prepare, Prepared, Share, ToCoordinator, ToPartition,
-    Verdict, Work,
+    Decide, Ended, Knowledge, Lock, Mode, Participants, Prepare, Prepared, Share, ToCoordinator,
+    ToPartition, Verdict, Work,
 };
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::marker::PhantomData;
+use voting::{Ballot, Urge};
 
 /// Attempts that may fail for other reasons than a wound before the client is refused.
 const FAILURES_MAX: u32 = 16;
@@ -45,9 +47,11 @@ const FAILURES_MAX: u32 = 16;
 /// How soon an attempt is repeated that found a partition without its leader.
 const PAUSE_MS: u64 = 20;
 
-/// How often a decision is asked for again while its primary's leader changes, and for how long.
+/// How often a decision is asked for again while its primary's leader changes.
 const REDECIDE_AFTER_MS: u64 = 300;
-const DECIDE_MAX_MS: u64 = 6_000;
+
+/// For how long votes or a decision are asked for before the outcome is called unknown.
+pub const DECIDE_MAX_MS: u64 = 6_000;
 
 /// Keys that a Coordinator evaluates a command on at most: it does so in one turn of the thread that
 /// carries the node's links, about a tenth of a second for so many.
@@ -100,7 +104,7 @@ pub struct Transactions<M> {
     clock: u64,
     next: u64,
     active: BTreeMap<u64, Box<Txn>>,
-    /// The latest commits, oldest first, for [`ToCoordinator::Inquire`].
+    /// The latest commits by a decision, oldest first, for [`ToCoordinator::Inquire`].
     committed: VecDeque<TxnId>,
     wait_ms: u64,
     patience: Patience,
@@ -150,6 +154,8 @@ struct Txn {
     client: ClientId,
     work: Work,
     primary: PartitionId,
+    /// Its replies may still forbid the commit, so it has no voters and ends by a decision.
+    may_veto: bool,
     failures: u32,
     /// What this attempt's participants have answered, and what is gathered of their keys.
     answers: AnswerBytes,
@@ -175,11 +181,15 @@ enum Phase {
         held: bool,
         replies: Vec<Replies>,
     },
+    /// Participants that are no voters prepare. The attempt can still be aborted.
     Preparing {
         waiting: Awaiting,
-        /// In the order in which they came.
-        replies: SmallVec<[(PartitionId, Replies); 2]>,
+        replies: ShareReplies,
+        /// What the voters are asked then.
+        later: VoterPrepares,
     },
+    /// The voters prepare.
+    Voting(Ballot),
     /// `since` the decision was first asked for, `asked` again last.
     Deciding {
         replies: Vec<Replies>,
@@ -189,7 +199,17 @@ enum Phase {
 }
 
 /// Partitions whose answers are still to come.
-type Awaiting = SmallVec<[PartitionId; 4]>;
+type Awaiting = Participants;
+
+/// Replies in the order in which they came.
+type ShareReplies = SmallVec<[(PartitionId, Replies); 3]>;
+
+type VoterPrepares = SmallVec<[(PartitionId, Box<Prepare>); 3]>;
+
+fn in_order(replies: &mut ShareReplies) -> Vec<Replies> {
+    replies.sort_unstable_by_key(|(partition, _)| *partition);
+    replies.drain(..).map(|(_, replies)| replies).collect()
+}
 
 /// Takes a partition's answer; false if it was not waited for.
 fn heard(waiting: &mut Awaiting, partition: PartitionId) -> bool {
@@ -283,8 +303,19 @@ impl<M: Machine> Transactions<M> {
         let until = waited.saturating_add(self.wait_ms);
         let phase = Phase::Pausing { until: waited, lacking: primary };
         let (answers, gathered) = (AnswerBytes::default(), Effort::default());
-        let txn =
-            Txn { id, age, client, work, primary, failures: 0, answers, gathered, until, phase };
+        let txn = Txn {
+            id,
+            age,
+            client,
+            may_veto: work.is_one,
+            work,
+            primary,
+            failures: 0,
+            answers,
+            gathered,
+            until,
+            phase,
+        };
         self.active.insert(sequence, Box::new(txn));
         self.attempt(sequence, now, effects);
     }
@@ -316,11 +347,16 @@ impl<M: Machine> Transactions<M> {
                 self.on_obstacle(txn, Ended::Refused(Refusal::TooMuch), effects);
             }
             ToCoordinator::Decided { txn, verdict } => self.on_decided(txn, verdict, now, effects),
-            ToCoordinator::NotLed { txn, partition } => {
-                if self.current(txn).is_some() {
-                    self.on_leader_lost(txn.sequence, partition, now, effects);
+            ToCoordinator::Lengthy { txn } => self.on_lengthy(txn, now, effects),
+            ToCoordinator::Pending { txn, partition } => self.on_pending(txn, partition),
+            ToCoordinator::NotLed { txn, partition } => match self.current(txn) {
+                // It answers the prepare itself, so it is as good as a vote against.
+                Some(Txn { phase: Phase::Voting(_), .. }) => {
+                    self.on_refused(txn, Some(Urge::Lost(partition)), now, effects);
                 }
-            }
+                Some(_) => self.on_leader_lost(txn.sequence, partition, now, effects),
+                None => {}
+            },
             ToCoordinator::Confirmed { txn, partition, held } => {
                 self.on_confirmed(txn, partition, held, now, effects);
             }
@@ -351,6 +387,7 @@ impl<M: Machine> Transactions<M> {
                     self.ask_decision(id, primary, effects);
                 }
                 Phase::Deciding { .. } => {}
+                Phase::Voting(_) => self.tend_ballot(id, waited, effects),
                 Phase::Pausing { lacking, .. } if txn.until <= waited => {
                     let refusal = Refusal::NoLeader(*lacking);
                     self.refuse(sequence, refusal, effects);
@@ -389,7 +426,7 @@ impl<M: Machine> Transactions<M> {
         self.strength(id).is_logged()
     }
 
-    /// Where the decision is logged: at one of the strongest participants, for another one may ask
+    /// Who answers for the outcome: one of the strongest participants, for another one may ask
     /// for it long after. Among those one led here saves a message.
     fn primary(&self, work: &Work) -> Option<PartitionId> {
         let ids = || work.shares.iter().map(|(id, _)| *id);
@@ -421,17 +458,13 @@ impl<M: Machine> Transactions<M> {
         let Some(txn) = self.active.get_mut(&sequence) else { return };
         txn.id.attempt += 1;
         (txn.answers, txn.gathered) = (AnswerBytes::default(), Effort::default());
-        let waiting: Awaiting = txn.work.shares.iter().map(|(id, _)| *id).collect();
         if txn.work.mode == Mode::Write {
-            txn.phase = Phase::Preparing { waiting, replies: SmallVec::new() };
-            let shares = txn.work.shares.clone();
-            self.prepare(
-                sequence,
-                shares.into_iter().map(|(id, share)| (id, None, Prepared::Share(share))),
-                effects,
-            );
-            return;
+            let shares = txn.work.shares.iter();
+            let work =
+                shares.map(|(id, share)| (*id, None, Prepared::Share(share.clone()))).collect();
+            return self.prepare(sequence, work, None, effects);
         }
+        let waiting: Awaiting = txn.work.shares.iter().map(|(id, _)| *id).collect();
         for (id, share) in &txn.work.shares {
             let lock = Lock {
                 txn: txn.id,
@@ -445,36 +478,68 @@ impl<M: Machine> Transactions<M> {
         txn.phase = Phase::Locking { waiting, grants: BTreeMap::new() };
     }
 
+    /// Commits what an attempt has come to under its locks. `work` has an element for each of its
+    /// shares, with the term of the grant; `replies` is what the client is told.
+    fn prepare_granted(
+        &mut self,
+        id: TxnId,
+        work: Vec<(PartitionId, Option<Term>, Prepared)>,
+        replies: Replies,
+        effects: &mut Vec<TxnEffect>,
+    ) {
+        self.prepare(id.sequence, work, Some(replies), effects);
+    }
+
+    /// Has all shares prepared. Primary and voters follow from the shares as they are now.
     fn prepare(
-        &self,
+        &mut self,
         sequence: u64,
-        work: impl Iterator<Item = (PartitionId, Option<Term>, Prepared)>,
+        work: Vec<(PartitionId, Option<Term>, Prepared)>,
+        replies: Option<Replies>,
         effects: &mut Vec<TxnEffect>,
     ) {
         let Some(txn) = self.active.get(&sequence) else { return };
-        let primary_life = match self.is_replicated(txn.primary) {
+        let primary = self.primary(&txn.work).unwrap_or(txn.primary);
+        let primary_life = match self.is_replicated(primary) {
             true => Incarnation::OUTLIVED,
             false => {
-                let home = self.leader(txn.primary);
+                let home = self.leader(primary);
                 home.and_then(|home| self.reachable.get(&home)).copied().unwrap_or_default()
             }
         };
-        let participants: Vec<PartitionId> = txn.work.shares.iter().map(|(id, _)| *id).collect();
-        let synced = self.survives_power(&txn.work);
+        let votes = |id: &PartitionId| self.votes(txn, primary, *id);
+        let (mut participants, waiting): (Participants, Awaiting) =
+            txn.work.shares.iter().map(|(id, _)| *id).partition(votes);
+        let voters = participants.len() as u16;
+        participants.extend_from_slice(&waiting);
+        let (synced, done_below) = (self.survives_power(&txn.work), self.done_below());
+        let mut later = VoterPrepares::new();
         for (id, term, work) in work {
-            let prepare = Prepare {
+            let prepare = Box::new(Prepare {
                 txn: txn.id,
                 age: txn.age,
-                primary: txn.primary,
+                primary,
                 primary_life,
                 participants: participants.clone(),
+                voters,
+                checked: None,
                 synced,
                 term,
                 work,
-                done_below: self.done_below(),
-            };
-            effects.push(TxnEffect::Partition(id, ToPartition::Prepare(Box::new(prepare))));
+                done_below,
+            });
+            match votes(&id) || voters > 0 && !kept(Rule::VotersPrepareLast) {
+                true => later.push((id, prepare)),
+                false => effects.push(TxnEffect::Partition(id, ToPartition::Prepare(prepare))),
+            }
         }
+        let Some(txn) = self.active.get_mut(&sequence) else { return };
+        let replies = replies.map(|replies| (primary, replies)).into_iter().collect();
+        txn.primary = primary;
+        txn.phase = match later.len() == participants.len() {
+            true => Phase::Voting(Ballot::open(later, replies, effects)),
+            false => Phase::Preparing { waiting, replies, later },
+        };
     }
 
     /// The transaction, if this attempt of it is the one under way.
@@ -551,7 +616,12 @@ impl<M: Machine> Transactions<M> {
     ) {
         let waited = self.patience.look(now.mono);
         let Some(txn) = self.current(id) else { return };
-        let Phase::Preparing { waiting, replies } = &mut txn.phase else { return };
+        let Phase::Preparing { waiting, replies, later } = &mut txn.phase else {
+            return match vote {
+                Some(replies) => self.count_vote(id, partition, replies, effects),
+                None => self.on_refused(id, None, now, effects),
+            };
+        };
         let Some(vote) = vote else {
             self.fail(id, now, effects);
             return;
@@ -568,9 +638,12 @@ impl<M: Machine> Transactions<M> {
         if !waiting.is_empty() {
             return;
         }
-        replies.sort_unstable_by_key(|(partition, _)| *partition);
-        let replies: Vec<Replies> =
-            std::mem::take(replies).into_iter().map(|(_, replies)| replies).collect();
+        if !later.is_empty() {
+            let ballot = Ballot::open(std::mem::take(later), std::mem::take(replies), effects);
+            txn.phase = Phase::Voting(ballot);
+            return;
+        }
+        let replies = in_order(replies);
         let has_failed =
             |replies: &Replies| (0..replies.len()).any(|index| M::has_failed(replies.get(index)));
         if txn.work.is_one && replies.iter().any(has_failed) {
@@ -583,7 +656,12 @@ impl<M: Machine> Transactions<M> {
 
     fn on_decided(&mut self, id: TxnId, verdict: Verdict, now: Now, effects: &mut Vec<TxnEffect>) {
         let Some(txn) = self.current(id) else { return };
-        let Phase::Deciding { replies, .. } = &mut txn.phase else { return };
+        let Phase::Deciding { replies, .. } = &mut txn.phase else {
+            return match verdict {
+                Verdict::Commit => self.on_committed(id, now, effects),
+                Verdict::Abort => self.on_refused(id, None, now, effects),
+            };
+        };
         if verdict == Verdict::Abort {
             // A participant asked first, and the primary logged an abort.
             self.fail(id, now, effects);
@@ -628,10 +706,11 @@ impl<M: Machine> Transactions<M> {
         }
     }
 
-    /// A participant says why the transaction must not be executed.
+    /// A participant says why the transaction must not be executed. A voter says so in place of
+    /// logging its prepare.
     fn on_obstacle(&mut self, id: TxnId, ended: Ended, effects: &mut Vec<TxnEffect>) {
         let Some(txn) = self.current(id) else { return };
-        if matches!(txn.phase, Phase::Locking { .. } | Phase::Preparing { .. }) {
+        if matches!(txn.phase, Phase::Locking { .. } | Phase::Preparing { .. } | Phase::Voting(_)) {
             self.end(id.sequence, ended, effects);
         }
     }
@@ -639,7 +718,10 @@ impl<M: Machine> Transactions<M> {
     fn on_wound(&mut self, id: TxnId, now: Now, effects: &mut Vec<TxnEffect>) {
         let Some(txn) = self.current(id) else { return };
         let wounded = match txn.phase {
-            Phase::Locking { .. } | Phase::Preparing { .. } => true,
+            Phase::Voting(_) if kept(Rule::AllPreparedIsCommitted) => {
+                return self.urge(id, Urge::Wound, now, effects);
+            }
+            Phase::Locking { .. } | Phase::Preparing { .. } | Phase::Voting(_) => true,
             // Its locks are being given up already.
             Phase::Confirming { .. } | Phase::Pausing { .. } => false,
             Phase::Deciding { .. } => !kept(Rule::DecisionIgnoresWounds),
@@ -696,21 +778,23 @@ impl<M: Machine> Transactions<M> {
     fn abort(&mut self, sequence: u64, effects: &mut Vec<TxnEffect>) {
         let Some(txn) = self.active.get(&sequence) else { return };
         self.counts.aborts += 1;
-        for (partition, _) in &txn.work.shares {
-            let decide = Decide {
-                txn: txn.id,
-                verdict: Verdict::Abort,
-                primary: txn.primary,
-                deciding: false,
-            };
-            effects.push(TxnEffect::Partition(*partition, ToPartition::Decide(decide)));
-        }
+        txn.tell(Verdict::Abort, effects);
     }
 
     fn done(&mut self, id: TxnId, replies: Vec<Replies>, effects: &mut Vec<TxnEffect>) {
         if let Some(txn) = self.active.remove(&id.sequence) {
             self.counts.commits += 1;
             effects.push(TxnEffect::Reply(txn.client, Ended::Done(replies)));
+        }
+    }
+}
+
+impl Txn {
+    /// Tells all participants how the attempt has ended.
+    fn tell(&self, verdict: Verdict, effects: &mut Vec<TxnEffect>) {
+        for (partition, _) in &self.work.shares {
+            let decide = Decide { txn: self.id, verdict, primary: self.primary, deciding: false };
+            effects.push(TxnEffect::Partition(*partition, ToPartition::Decide(decide)));
         }
     }
 }

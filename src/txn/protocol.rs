@@ -1,8 +1,8 @@
 //! The messages of the commit protocol: between Coordinators, partitions and lock managers.
 //!
 //! They are the same types in a mailbox, on the wire and in the simulator. Every one of them may
-//! come late or never, and after a reconnection it may come twice: each names its transaction by
-//! [`TxnId`], and the first decision logged stands. The rules they follow are told in
+//! come late or never, and what a third node relays may come twice: each names its transaction by
+//! [`TxnId`], and the first record about it in a log stands. The rules they follow are told in
 //! [`crate::rules`].
 
 use crate::batch::machine::Machine;
@@ -13,6 +13,13 @@ use crate::rules::{Rule, kept};
 use crate::store::key_state::KeyState;
 use crate::store::tables::Access;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
+
+/// Bytes of replies that a vote may have to go by way of third nodes: each of them gets a copy.
+const RELAYED_BYTES_MAX: usize = 1 << 20;
+
+/// Some participants of a transaction. Most have few.
+pub type Participants = SmallVec<[PartitionId; 8]>;
 
 /// A key that a transaction claims.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -61,7 +68,7 @@ pub struct Watched {
 pub enum Mode {
     /// Reads only: locks, reads, confirms; logs nothing.
     Read,
-    /// Every operation is evaluated where its keys lie: prepare, decide.
+    /// Every operation is evaluated where its keys lie, as it is prepared.
     Write,
     /// A result depends on keys of another partition: locks and reads everywhere, evaluates the
     /// script on a scratch table at the Coordinator, prepares the outcome.
@@ -96,7 +103,7 @@ pub enum Ended {
     Changed,
     /// It was surely not executed.
     Refused(Refusal),
-    /// The partition that holds the decision was lost with the decision in flight.
+    /// A participant was lost with its vote, its replies or the decision in flight.
     Unknown(Refusal),
 }
 
@@ -105,7 +112,8 @@ pub enum Ended {
 pub enum ToPartition {
     /// Lock the share's keys, evaluate its reads, answer [`ToCoordinator::Granted`].
     Lock(Box<Lock>),
-    /// Lock what is not locked yet, log the intent, answer [`ToCoordinator::Voted`].
+    /// Lock what is not locked yet, log the intent, answer [`ToCoordinator::Voted`]. It is sent once
+    /// an attempt, to one node: if that node turns it down, it is in no log and never will be.
     Prepare(#[serde(with = "crate::txn::wire")] Box<Prepare>),
     /// The transaction's outcome (to the primary: the decision itself).
     Decide(Decide),
@@ -117,9 +125,26 @@ pub enum ToPartition {
         /// The term that granted them.
         term: Term,
     },
-    /// To the primary, from a participant with an old intent: what became of it? Without a
-    /// decision the primary logs an abort. Answered with [`ToPartition::Decide`] or
-    /// [`ToPartition::Lost`].
+    /// To a voter whose vote is missing: vote now. One that has not logged the prepare never will.
+    Poll {
+        /// The transaction.
+        txn: TxnId,
+        /// The primary, which is answered with [`ToPartition::Polled`]; or none for the Coordinator,
+        /// which is answered with a vote or with [`ToCoordinator::Decided`].
+        asker: Option<PartitionId>,
+    },
+    /// A voter's answer to its primary's [`ToPartition::Poll`].
+    Polled {
+        /// The transaction.
+        txn: TxnId,
+        /// The voter.
+        from: PartitionId,
+        /// What its log says.
+        knowledge: Knowledge,
+    },
+    /// To the primary, from a participant with an old intent: what became of it? A primary that has
+    /// voted polls the other voters; any other logs an abort unless it knows the outcome. Answered
+    /// with [`ToPartition::Decide`] or [`ToPartition::Lost`].
     Resolve {
         /// The transaction.
         txn: TxnId,
@@ -156,7 +181,8 @@ pub enum ToPartition {
         /// What it knows.
         knowledge: Knowledge,
     },
-    /// From a participant to the primary: these commits are applied here.
+    /// From a participant to the primary, and from the primary to the other voters: these commits
+    /// are in the log here, so the sender will not ask about them.
     Applied {
         /// The transactions.
         txns: Vec<TxnId>,
@@ -190,8 +216,11 @@ impl ToPartition {
         kept(Rule::OutcomesAreRelayed)
             && match self {
                 ToPartition::Decide(decide) => is_replicated(decide.primary),
-                // These go to the primary.
-                ToPartition::Resolve { .. } | ToPartition::Applied { .. } => is_replicated(to),
+                // These go to the primary, or to a voter, which has as many copies.
+                ToPartition::Poll { .. }
+                | ToPartition::Polled { .. }
+                | ToPartition::Resolve { .. }
+                | ToPartition::Applied { .. } => is_replicated(to),
                 ToPartition::Lock(_)
                 | ToPartition::Prepare(_)
                 | ToPartition::Confirm { .. }
@@ -204,10 +233,16 @@ impl ToPartition {
 }
 
 impl ToCoordinator {
-    /// The same of what a Coordinator is told: it has asked for the decision, or has given the
-    /// attempt up and ignores it.
+    /// The same of what a Coordinator is told: it waits for the vote or the decision, or has given
+    /// the attempt up and ignores it.
     pub fn may_be_relayed(&self) -> bool {
-        kept(Rule::OutcomesAreRelayed) && matches!(self, ToCoordinator::Decided { .. })
+        kept(Rule::OutcomesAreRelayed)
+            && match self {
+                ToCoordinator::Voted { vote, .. } => {
+                    vote.as_ref().is_none_or(|replies| replies.bytes.len() <= RELAYED_BYTES_MAX)
+                }
+                other => matches!(other, ToCoordinator::Decided { .. }),
+            }
     }
 }
 
@@ -245,22 +280,36 @@ pub struct Prepare {
     pub txn: TxnId,
     /// Its age.
     pub age: Age,
-    /// Where the decision is logged.
+    /// The participant that answers for the outcome when the Coordinator does not.
     pub primary: PartitionId,
     /// The life of the primary's node that the Coordinator knows: a primary without a disk
     /// cannot tell outcomes of an earlier one.
     pub primary_life: Incarnation,
-    /// All participants, the primary among them, in order.
-    pub participants: Vec<PartitionId>,
+    /// All participants, the primary among them; the voters come first.
+    pub participants: Participants,
+    /// How many participants are *voters*: the attempt is committed once each of them has logged its
+    /// prepare. With none it is committed by a decision at the primary.
+    pub voters: u16,
+    /// The stamp at which the leader found the watched keys unchanged: the share runs as of then.
+    /// The leader fills it in.
+    pub checked: Option<Millis>,
     /// A participant's writes survive a loss of power: wherever there is a log, this and the
-    /// decision are synced before they count, however weak the participant itself is.
+    /// outcome are synced before they count, however weak the participant itself is.
     pub synced: bool,
-    /// The term that granted the locks, when they were taken beforehand by [`Lock`].
+    /// The term that granted the locks, when they were taken beforehand by [`Lock`]. The Coordinator
+    /// has the client's replies then, and the vote carries none.
     pub term: Option<Term>,
     /// What is to be done.
     pub work: Prepared,
     /// The Coordinator's transactions with smaller sequences have ended.
     pub done_below: u64,
+}
+
+impl Prepare {
+    /// Whether one partition is all there is to it: it commits as its entry is applied.
+    pub fn is_sole(&self) -> bool {
+        self.voters == 1 && self.participants.len() == 1
+    }
 }
 
 /// What a [`Prepare`] carries.
@@ -303,7 +352,7 @@ pub struct Decide {
     pub txn: TxnId,
     /// Its outcome.
     pub verdict: Verdict,
-    /// Where the decision is logged, and a commit confirmed.
+    /// Where a commit is confirmed: the primary, or a voter that repeats the commit to the primary.
     pub primary: PartitionId,
     /// Whether the receiver is to decide (it is the primary) and answer
     /// [`ToCoordinator::Decided`].
@@ -356,7 +405,21 @@ pub enum ToCoordinator {
         /// Which.
         txn: TxnId,
     },
-    /// The primary's decision: the first one logged, whatever was asked.
+    /// The share's replies may be too long, and a voter cannot take its vote back: nothing is logged,
+    /// and the next attempt is to end by a decision.
+    Lengthy {
+        /// Which.
+        txn: TxnId,
+    },
+    /// A [`ToPartition::Poll`] has arrived and cannot be answered yet. So the prepare is not on its way
+    /// to that node any more.
+    Pending {
+        /// The transaction.
+        txn: TxnId,
+        /// The voter.
+        partition: PartitionId,
+    },
+    /// The outcome that stands, whatever was asked: from the primary, or from a voter that was polled.
     Decided {
         /// The transaction.
         txn: TxnId,
@@ -379,7 +442,7 @@ pub enum ToCoordinator {
         /// Whether they were held throughout.
         held: bool,
     },
-    /// An older transaction waits: abort and retry unless the decision is under way.
+    /// An older transaction waits: abort and retry unless the attempt commits without another wait.
     Wound {
         /// The transaction in the way.
         txn: TxnId,

@@ -5,7 +5,8 @@
 //! has them. What is read is checked once, by [`PreparedShare::read`].
 //!
 //! ```text
-//! | txn, 22 | age, 18 | primary, 2 | its life, 8 | done below, 8 | synced, 1 |
+//! | txn, 22 | age, 18 | primary, 2 | its life, 8 | done below, 8 | flags, 1 |
+//! | checked, 8, if the flags say so | voters, 2 |
 //! | participants, 2 | each 2 .. | bytes of claims, 4 | claims .. | operations .. |
 //!
 //!   claim: | access, 1 | table or all of the partition, 1 | bytes of the key, 4 | key |
@@ -13,7 +14,7 @@
 
 use crate::batch::Batch;
 use crate::batch::runs::Runs;
-use crate::ids::{Age, Incarnation, NodeId, PartitionId, TableIndex, TxnId};
+use crate::ids::{Age, Incarnation, Millis, NodeId, PartitionId, TableIndex, TxnId};
 use crate::store::tables::Access;
 use crate::txn::protocol::{Claim, Granule, Prepare};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -27,6 +28,11 @@ const WHOLE: u8 = u8::MAX;
 /// Bytes of a claim before its key.
 const CLAIM_BYTES: usize = 6;
 
+/// The flags: [`PrepareHead::synced`], [`PrepareHead::replies`], and that a stamp follows.
+const SYNCED: u8 = 1;
+const REPLIES: u8 = 2;
+const CHECKED: u8 = 4;
+
 /// What a prepare says beside its work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PrepareHead {
@@ -34,7 +40,7 @@ pub struct PrepareHead {
     pub txn: TxnId,
     /// Its age.
     pub age: Age,
-    /// Where the decision is logged.
+    /// The participant that answers for the outcome.
     pub primary: PartitionId,
     /// The life of the primary's node in which it prepared.
     pub primary_life: Incarnation,
@@ -42,12 +48,29 @@ pub struct PrepareHead {
     pub done_below: u64,
     /// A participant's writes survive a loss of power.
     pub synced: bool,
+    /// The Coordinator waits for the share's replies.
+    pub replies: bool,
+    /// [`Prepare::voters`].
+    pub voters: u16,
+    /// [`Prepare::checked`].
+    pub checked: Option<Millis>,
 }
 
 impl From<&Prepare> for PrepareHead {
     fn from(prepare: &Prepare) -> PrepareHead {
         let &Prepare { txn, age, primary, primary_life, done_below, synced, .. } = prepare;
-        PrepareHead { txn, age, primary, primary_life, done_below, synced }
+        let (replies, voters, checked) = (prepare.term.is_none(), prepare.voters, prepare.checked);
+        PrepareHead {
+            txn,
+            age,
+            primary,
+            primary_life,
+            done_below,
+            synced,
+            replies,
+            voters,
+            checked,
+        }
     }
 }
 
@@ -66,7 +89,7 @@ pub struct PreparedShare<'a> {
 }
 
 impl<'a> PreparedShare<'a> {
-    /// All participants, in order.
+    /// All participants, the voters first.
     pub fn participants(&self) -> impl Iterator<Item = PartitionId> + use<'a> {
         let (ids, _) = self.participants.as_chunks::<2>();
         ids.iter().map(|id| PartitionId(u16::from_le_bytes(*id)))
@@ -82,7 +105,9 @@ impl<'a> PreparedShare<'a> {
         let (primary, rest) = rest.split_first_chunk()?;
         let (life, rest) = rest.split_first_chunk()?;
         let (below, rest) = rest.split_first_chunk()?;
-        let (&[synced], rest) = rest.split_first_chunk()?;
+        let (&[flags], rest) = rest.split_first_chunk()?;
+        let (checked, rest) = rest.split_at_checked(if flags & CHECKED == 0 { 0 } else { 8 })?;
+        let (voters, rest) = rest.split_first_chunk()?;
         let (participants, rest) = rest.split_first_chunk()?;
         let participants = usize::from(u16::from_le_bytes(*participants)) * 2;
         let (participants, rest) = rest.split_at_checked(participants)?;
@@ -98,7 +123,10 @@ impl<'a> PreparedShare<'a> {
             primary: PartitionId(u16::from_le_bytes(*primary)),
             primary_life: Incarnation(u64::from_le_bytes(*life)),
             done_below: u64::from_le_bytes(*below),
-            synced: synced != 0,
+            synced: flags & SYNCED != 0,
+            replies: flags & REPLIES != 0,
+            voters: u16::from_le_bytes(*voters),
+            checked: checked.first_chunk().map(|stamp| Millis(u64::from_le_bytes(*stamp))),
         };
         let runs = Runs::read(ops, at)?;
         let claims = Claims::read(claims)?;
@@ -116,7 +144,16 @@ pub fn put(out: &mut Vec<u8>, prepare: &Prepare, batch: &Batch, claims: &[Claim]
     out.extend_from_slice(&head.primary.0.to_le_bytes());
     out.extend_from_slice(&head.primary_life.0.to_le_bytes());
     out.extend_from_slice(&head.done_below.to_le_bytes());
-    out.push(u8::from(head.synced));
+    let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+    out.push(
+        flag(head.synced, SYNCED)
+            | flag(head.replies, REPLIES)
+            | flag(head.checked.is_some(), CHECKED),
+    );
+    if let Some(stamp) = head.checked {
+        out.extend_from_slice(&stamp.0.to_le_bytes());
+    }
+    out.extend_from_slice(&head.voters.to_le_bytes());
     out.extend_from_slice(&(prepare.participants.len() as u16).to_le_bytes());
     for participant in &prepare.participants {
         out.extend_from_slice(&participant.0.to_le_bytes());

@@ -90,6 +90,8 @@ fn read(bytes: &[u8]) -> Option<Prepare> {
         primary_life: head.primary_life,
         participants: prepared.participants().collect(),
         synced: head.synced,
+        voters: head.voters,
+        checked: head.checked,
         term: (term != NO_TERM).then_some(Term(term)),
         work: Prepared::Share(share),
         done_below: head.done_below,
@@ -100,7 +102,7 @@ fn read(bytes: &[u8]) -> Option<Prepare> {
 mod tests {
     use super::*;
     use crate::batch::{Batch, OpCode, OpHead};
-    use crate::ids::{Age, Incarnation, NodeId, PartitionId, TxnId};
+    use crate::ids::{Age, Incarnation, Millis, NodeId, PartitionId, TxnId};
     use crate::store::key_state::KeyState;
     use crate::store::tables::Access;
     use crate::txn::protocol::{Granule, ToPartition};
@@ -112,7 +114,9 @@ mod tests {
             age: Age { time: 1, node: NodeId(2), tie: 3 },
             primary: PartitionId(1),
             primary_life: Incarnation(5),
-            participants: vec![PartitionId(1), PartitionId(7)],
+            participants: [PartitionId(1), PartitionId(7)].into_iter().collect(),
+            voters: 2,
+            checked: Some(Millis(77)),
             synced: true,
             term,
             work,

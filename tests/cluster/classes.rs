@@ -257,7 +257,7 @@ fn interval_writes_wait_for_no_sync_unless_a_transaction_needs_it() {
     assert!(strict >= 2 * WRITES, "{strict}");
     assert!(relaxed < WRITES / 2, "{relaxed}");
     assert!(transactions < WRITES / 2, "{transactions}");
-    // An intent and a decision in each class, each on two nodes, some of them together.
+    // An intent in each class, each on two nodes, some of them together.
     assert!(mixed >= 2 * WRITES / 3, "{mixed}");
     // What was written last is synced all the same.
     let before = syncs(&cluster);

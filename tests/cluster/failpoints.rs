@@ -39,6 +39,8 @@ struct Family {
     set: Vec<String>,
     /// The number is appended to each.
     appended: Vec<String>,
+    /// Its EXECs might have long replies, so they end by a decision at the primary.
+    is_lengthy: bool,
     tale: Tale,
 }
 
@@ -59,7 +61,7 @@ enum Fate {
 }
 
 impl Family {
-    fn new(writer: u16, homes: [u16; 3]) -> Family {
+    fn new(writer: u16, homes: [u16; 3], is_lengthy: bool) -> Family {
         let keys = |what: &str| {
             let mut keys: Vec<String> = Vec::new();
             for home in homes {
@@ -74,7 +76,7 @@ impl Family {
             }
             keys
         };
-        Family { set: keys("set"), appended: keys("appended"), tale: Tale::default() }
+        Family { set: keys("set"), appended: keys("appended"), is_lengthy, tale: Tale::default() }
     }
 
     /// The next transaction: by turns an MSET and an EXEC.
@@ -83,7 +85,7 @@ impl Family {
         self.tale.next += 1;
         let reply = match number % 2 {
             0 => client.mset_all(&self.set, &number.to_string()),
-            _ => append(client, &self.appended, number),
+            _ => append(client, &self.appended, number, self.is_lengthy),
         };
         let fate = match &reply {
             Ok(()) => Fate::Done,
@@ -132,12 +134,18 @@ impl Family {
 }
 
 /// MULTI, three times APPEND, EXEC.
-fn append(client: &mut Client, keys: &[String], number: u64) -> RedisResult<()> {
-    let appends = keys.iter().map(|key| format!("APPEND {key} {number},"));
+fn append(client: &mut Client, keys: &[String], number: u64, is_lengthy: bool) -> RedisResult<()> {
+    let mut appends: Vec<_> = keys.iter().map(|key| format!("APPEND {key} {number},")).collect();
+    if is_lengthy {
+        // A leader reckons that each read may answer with all that the share writes.
+        appends.push(format!("SETNX {{{}}}long {}", keys[0], "x".repeat(1 << 17)));
+        appends.extend((0..400).map(|_| format!("GET {{{}}}none", keys[0])));
+    }
     let lines = std::iter::once("MULTI".to_owned()).chain(appends).chain(["EXEC".to_owned()]);
     let mut replies = client.try_pipeline(&lines.collect::<Vec<_>>())?;
     match replies.pop().expect("a reply of EXEC") {
         Ok(Value::Array(lengths)) => {
+            let lengths = &lengths[..keys.len()];
             assert!(lengths.iter().all(|length| matches!(length, Value::Int(_))), "{lengths:?}");
             Ok(())
         }
@@ -185,9 +193,10 @@ fn strike(armed: &[(u16, &str)], homes: &[[u16; 3]], snapshots: bool) {
     }
     cluster.start_all();
     let dies = |node: u16| armed.iter().any(|(dead, _)| *dead == node);
+    let decides = armed.iter().any(|(_, point)| point.starts_with("decide"));
     let mut families: Vec<Vec<Family>> = cluster
         .ids()
-        .map(|writer| homes.iter().map(|homes| Family::new(writer, *homes)).collect())
+        .map(|writer| homes.iter().map(|homes| Family::new(writer, *homes, decides)).collect())
         .collect();
 
     let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -311,12 +320,15 @@ at! {
     before_an_intent_is_logged: "prepare.heard:9",
     after_an_intent_is_logged: "prepare.logged:9",
     after_a_vote_has_left: "vote.sent:9",
-    after_all_votes: "decide.begun:9",
+    before_a_vote_is_counted: "vote.heard:9",
+    after_all_votes: "commit.known:9",
+    after_the_client_is_answered: "commit.answered:9",
+    before_a_primary_is_asked: "decide.begun:9",
     after_a_primary_was_asked: "decide.sent:9",
     before_a_decision_is_logged: "decide.heard:9",
     after_a_decision_is_logged: "decide.logged:9",
     after_a_decision_was_told: "decided.sent:9",
-    before_the_client_is_answered: "decided.heard:9",
+    before_a_decision_is_passed_on: "decided.heard:9",
     after_a_participant_was_told: "outcome.sent:9",
     before_an_outcome_is_logged: "outcome.heard:9",
     after_an_outcome_is_applied: "outcome.applied:9",
@@ -328,15 +340,32 @@ at! {
     before_the_log_behind_a_snapshot_goes: "snapshot.named:2",
 }
 
-/// A primary tells its participants only if the Coordinator does not: that one dies first, on node
-/// 1, with its decision unheard; then the primary, about to answer the participants that ask.
-#[test]
-fn before_the_primary_tells_in_place_of_a_dead_coordinator() {
-    strike(&[(1, "decided.heard:9"), (STRUCK, LONE)], &[[2, 2, 3]], false);
+/// A test for each step that is taken in the place of a Coordinator. That one dies first, on node 1,
+/// with a commit that it alone knows of. Node 2 leads the primary and another voter.
+macro_rules! in_recovery {
+    ($($test:ident: $point:literal,)*) => {
+        const RECOVERY: &[&str] = &[$($point,)*];
+
+        $(#[test]
+        fn $test() {
+            strike(&[(1, "commit.known:9"), (STRUCK, $point)], &[[2, 2, 3]], false);
+        })*
+    };
 }
 
-/// The point of the test above.
-const LONE: &str = "outcome.begun";
+in_recovery! {
+    before_the_primary_polls: "poll.begun",
+    after_the_primary_has_polled: "poll.sent",
+    before_a_voter_is_polled: "poll.heard",
+    before_a_poll_is_answered: "poll.logged",
+    before_the_primary_tells_in_place_of_a_dead_coordinator: "outcome.begun",
+}
+
+/// The client is answered. Then the Coordinator and the leaders of two participants are gone.
+#[test]
+fn with_two_of_three_leaders_gone() {
+    strike(&[(1, "commit.answered:9"), (STRUCK, "poll.heard")], &[[1, 2, 3]], false);
+}
 
 /// Steps of the first formation.
 const FORMATION: [&str; 4] = ["ready.marked", "ready.sent", "form.begun", "form.marked"];
@@ -364,7 +393,7 @@ fn at_every_step_of_the_formation() {
 fn every_point_has_a_test() {
     let name = |point: &&'static str| point.split(':').next().unwrap_or_default();
     let mut tested: Vec<&str> =
-        STRUCK_AT.iter().chain([&LONE]).chain(&FORMATION).map(name).collect();
+        STRUCK_AT.iter().chain(RECOVERY).chain(&FORMATION).map(name).collect();
     let mut all: Vec<&str> = Point::ALL.iter().map(|point| point.name()).collect();
     tested.sort_unstable();
     all.sort_unstable();

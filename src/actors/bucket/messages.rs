@@ -104,7 +104,12 @@ pub struct Serve;
 /// Messages of the commit protocol, each for one of the partitions, in the order sent.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct ForPartitions(pub Vec<(PartitionId, ToPartition)>);
+pub struct ForPartitions {
+    /// The messages.
+    pub messages: Vec<(PartitionId, ToPartition)>,
+    /// From then on the node that has sent them may have given up its prepares.
+    pub until: Option<Now>,
+}
 
 /// Messages of partitions' groups, from their replicas on another node.
 #[derive(Message)]

@@ -13,6 +13,7 @@ use crate::cluster::link::{StreamId, Word};
 use crate::command::Redis;
 use crate::ids::PartitionId;
 use crate::net::packet::{Extent, Packet};
+use crate::partition::PREPARE_LATE_MS;
 use crate::pubsub::announcements::Announcement;
 use actix::{AsyncContext, Context, Handler, Message};
 use bytes::Bytes;
@@ -189,6 +190,14 @@ impl Handler<Inbound> for Peer {
 
     fn handle(&mut self, inbound: Inbound, ctx: &mut Context<Self>) {
         let Inbound { stream, packets } = inbound;
+        if packets
+            .iter()
+            .any(|packet| matches!(packet, Packet::Partition(..) | Packet::Piece { .. }))
+        {
+            let now = (self.clock)();
+            let until_ms = self.link.serves_until().saturating_add(PREPARE_LATE_MS);
+            self.dispatch.until = Some(now.plus(until_ms.saturating_sub(self.elapsed.at(now))));
+        }
         for packet in packets {
             if !self.link.has(stream) {
                 break;

@@ -104,7 +104,7 @@ impl<M: Machine> Bucket<M> {
             let Some(heir) = heir(group, reachable) else { continue };
             left += 1;
             if !group.is_transferring() {
-                group.transfer(heir.id);
+                journal.transfer(heir.id);
             }
             self.touch(id);
         }
@@ -125,7 +125,7 @@ impl<M: Machine> Bucket<M> {
         // Not to a replica that learns, nor to one that is lost.
         let generations = &self.generations;
         let begun = heir(group, |one| one.id.node() == node && may_live(generations, id, one.id))
-            .is_some_and(|heir| group.transfer(heir.id));
+            .is_some_and(|heir| journal.transfer(heir.id));
         self.touch(id);
         begun
     }
@@ -173,7 +173,7 @@ impl<M: Machine> Bucket<M> {
                     && one.is_active
                     && one.matched.saturating_add(DRIFT_LAG_MAX) >= last
             };
-            if heir(group, caught_up).is_some_and(|heir| group.transfer(heir.id)) {
+            if heir(group, caught_up).is_some_and(|heir| journal.transfer(heir.id)) {
                 self.wishes.given.insert(id, now.mono);
                 self.touch(id);
                 return;

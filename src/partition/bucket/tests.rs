@@ -295,10 +295,10 @@ fn a_batch_takes_effect_in_its_order_whatever_waits() {
     }
 }
 
-/// A transaction's watched keys are looked at before it is logged, and its operations run at the
-/// stamp of the entry that it is logged with.
+/// A transaction's watched keys are looked at before it is logged, and its operations run as of that
+/// moment: a vote in the log cannot be taken back.
 #[test]
-fn a_watched_key_that_expires_while_its_transaction_is_logged_has_changed() {
+fn a_watched_key_that_expires_while_its_transaction_is_logged_is_still_seen() {
     const LIFE: u64 = 50;
     for (late, logged) in [(0, true), (1, true), (LIFE, true), (LIFE, false), (0, false)] {
         let mut alone = Alone::new(1, logged);
@@ -316,7 +316,7 @@ fn a_watched_key_that_expires_while_its_transaction_is_logged_has_changed() {
         let table = TableIndex::default();
         let watched = vec![Watched { table, key: b"a".to_vec(), version: versions.unwrap()[0] }];
         let mut batch = Batch::new();
-        alone.op(&mut batch, SET, &["b", "x"]);
+        alone.op(&mut batch, SET, &["a", "x", "GET"]);
         let txn = TxnId { node: NodeId(2), incarnation: Incarnation(1), sequence: 1, attempt: 0 };
         alone.mono = born + LIFE - 1;
         alone.tell(ToPartition::Prepare(Box::new(Prepare {
@@ -324,7 +324,9 @@ fn a_watched_key_that_expires_while_its_transaction_is_logged_has_changed() {
             age: Age { time: 0, node: NodeId(2), tie: 1 },
             primary: PartitionId(1),
             primary_life: Incarnation(1),
-            participants: vec![ALONE, PartitionId(1)],
+            participants: [ALONE, PartitionId(1)].into_iter().collect(),
+            voters: 2,
+            checked: None,
             synced: false,
             term: None,
             work: Prepared::Share(Share { batch, claims: Vec::new(), watched }),
@@ -335,10 +337,10 @@ fn a_watched_key_that_expires_while_its_transaction_is_logged_has_changed() {
             alone.turn();
             alone.sync();
         }
-        let changed = matches!(alone.coordinators[..], [ToCoordinator::Changed { .. }]);
-        let voted = matches!(alone.coordinators[..], [ToCoordinator::Voted { vote: Some(_), .. }]);
-        assert!(changed || voted, "{:?}", alone.coordinators);
-        assert_eq!(changed, logged && late > 0, "{late} ms late, logged {logged}");
+        let [ToCoordinator::Voted { vote: Some(replies), .. }] = &alone.coordinators[..] else {
+            panic!("{:?}", alone.coordinators);
+        };
+        assert_eq!(replies.get(0), b"$1\r\n1\r\n", "{late} ms late, logged {logged}");
     }
 }
 

@@ -1,14 +1,16 @@
-//! How transactions end: the first decision logged stands, the primary answers for it, and the
-//! participants confirm that they have applied it.
+//! How transactions end. A leader acts on an outcome as soon as it learns of it, and its log follows.
+//! A commit is remembered until the participants that might ask about it confirm that they have
+//! logged it.
 
 use crate::batch::machine::Machine;
 use crate::ids::{Incarnation, Now, PartitionId, TxnId};
 use crate::partition::journal::Completion;
+use crate::partition::record::OutcomeMark;
 use crate::partition::replica::{Applied, Mutation};
 use crate::partition::{Neighbours, Partition, PartitionEffect};
-use crate::txn::protocol::{Decide, Knowledge, ToPartition, Verdict};
+use crate::txn::protocol::{Decide, Knowledge, ToCoordinator, ToPartition, Verdict};
 
-/// Confirmations for one primary that are held back at most.
+/// Confirmations for one partition that are held back at most.
 const CONFIRMATIONS_MAX: usize = 256;
 
 impl<M: Machine> Partition<M> {
@@ -18,21 +20,72 @@ impl<M: Machine> Partition<M> {
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        let txn = decide.txn;
-        let logged = self.replica.intents().contains_key(&txn)
-            || self.held.get(&txn).is_some_and(|held| held.unlogged.is_none());
-        if self.journal.is_none() || logged || decide.deciding {
-            self.propose(
-                Mutation::Decide(txn, decide.verdict),
-                Completion::Decide(decide),
-                now,
-                effects,
-            );
-            return;
+        let Decide { txn, verdict, primary, deciding } = decide;
+        if self.journal.is_some() && !deciding {
+            let has_intent = self.replica.intents().contains_key(&txn);
+            match verdict {
+                Verdict::Abort if !has_intent => {
+                    if self.is_filed(txn) {
+                        self.mark(txn, verdict);
+                    }
+                    return self.give_up(txn, effects);
+                }
+                _ if has_intent && self.is_filed(txn) => return self.learn(txn, verdict, effects),
+                // Its mark is on the way.
+                _ if has_intent => return,
+                _ if self.replica.is_closed(txn) => {
+                    return self.confirm_commit(txn, primary, effects);
+                }
+                // A commit that the log knows nothing of: a later leader may have the intent. Only an
+                // entry shows that there is none.
+                _ => {}
+            }
         }
-        // The log knows nothing of it, or has its end already: it needs no further entry.
+        self.propose(Mutation::Decide(txn, verdict), Completion::Decide(decide), now, effects);
+    }
+
+    /// Whether an attempt holds its locks for an intent, in the log or on the way there.
+    pub(super) fn is_filed(&self, txn: TxnId) -> bool {
+        self.held.get(&txn).is_some_and(|held| held.unlogged.is_none())
+    }
+
+    /// Acts on the outcome of an intent at once: the tables show a commit, and the keys are free.
+    pub(super) fn learn(
+        &mut self,
+        txn: TxnId,
+        verdict: Verdict,
+        effects: &mut Vec<PartitionEffect>,
+    ) {
+        if verdict == Verdict::Commit {
+            self.replica.apply_early(txn);
+        }
+        self.mark(txn, verdict);
+        self.polls.remove(&txn);
         self.release(txn, effects);
-        self.confirm_commit(&decide, effects);
+    }
+
+    /// Has an outcome logged before anything that is proposed from now on.
+    pub(in crate::partition) fn mark(&mut self, txn: TxnId, verdict: Verdict) {
+        let Some(journal) = &mut self.journal else { return };
+        // An abort that is lost is found out again. Others forget a commit once it is confirmed.
+        let committed = self.replica.intents().get(&txn).filter(|_| verdict == Verdict::Commit);
+        let synced = committed.is_some_and(|intent| intent.synced);
+        let confirm_to = committed.map(|intent| intent.asked_by(self.id)).unwrap_or_default();
+        journal.mark(OutcomeMark { txn, verdict, synced, confirm_to });
+    }
+
+    /// Frees what an attempt holds or waits for, which has ended. Its Coordinator may not know that,
+    /// and waits for a vote on a prepare that is dropped.
+    fn give_up(&mut self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
+        match self.has_waiting_prepare(txn) {
+            true => self.vote_against(txn, effects),
+            false => self.release(txn, effects),
+        }
+    }
+
+    pub(super) fn decided(&self, txn: TxnId, verdict: Verdict, effects: &mut Vec<PartitionEffect>) {
+        let decided = ToCoordinator::Decided { txn, verdict };
+        effects.push(PartitionEffect::Coordinator(txn.node, decided));
     }
 
     /// Ends a transaction here by the first decision logged.
@@ -56,9 +109,14 @@ impl<M: Machine> Partition<M> {
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        let known = self.replica.outcomes().contains_key(&txn)
-            || self.replica.intents().contains_key(&txn)
-            || self.replica.ended(txn).is_some();
+        if self.is_in_doubt(txn) {
+            // A poll under way is repeated by the ticks, however many participants ask.
+            if !self.polls.contains_key(&txn) {
+                self.poll(txn, effects);
+            }
+            return;
+        }
+        let known = self.replica.knowledge(txn).is_some();
         if !known && self.journal.is_none() && primary_life != self.life {
             effects.push(PartitionEffect::Partition(asker, ToPartition::Lost { txn }));
             return;
@@ -120,7 +178,8 @@ impl<M: Machine> Partition<M> {
         effects.push(PartitionEffect::Partition(asker, answer));
     }
 
-    /// Participants have applied commits that were decided here.
+    /// A participant has logged commits that are remembered here, or will be once their marks are
+    /// applied.
     pub(super) fn on_applied(
         &mut self,
         mut txns: Vec<TxnId>,
@@ -128,53 +187,57 @@ impl<M: Machine> Partition<M> {
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        let outcomes = self.replica.outcomes();
-        let is_open =
-            |txn: &TxnId| outcomes.get(txn).is_some_and(|o| o.unconfirmed.contains(&from));
+        let is_open = |txn: &TxnId| match self.replica.outcomes().get(txn) {
+            Some(outcome) => outcome.unconfirmed.contains(&from),
+            None => self.replica.intents().get(txn).is_some_and(|intent| intent.is_applied()),
+        };
         txns.retain(is_open);
         if !txns.is_empty() {
             self.propose(Mutation::Applied(txns, from), Completion::Nothing, now, effects);
         }
     }
 
-    /// Has the primary told that its commit is applied here. No client waits for that, so many
-    /// commits are confirmed by one message and one mutation of the primary's, some time before it
-    /// would repeat its decisions.
-    pub(super) fn confirm_commit(&mut self, decide: &Decide, effects: &mut Vec<PartitionEffect>) {
-        if decide.verdict == Verdict::Abort || decide.primary == self.id {
+    /// Has a participant told that a commit is logged here. No client waits for that, so many commits
+    /// are confirmed by one message and one mutation there, some time before it would repeat them.
+    pub(in crate::partition) fn confirm_commit(
+        &mut self,
+        txn: TxnId,
+        to: PartitionId,
+        effects: &mut Vec<PartitionEffect>,
+    ) {
+        if to == self.id {
             return;
         }
-        let txns = self.confirmations.entry(decide.primary).or_default();
-        txns.push(decide.txn);
+        let txns = self.confirmations.entry(to).or_default();
+        txns.push(txn);
         if txns.len() >= CONFIRMATIONS_MAX || self.journal.is_none() {
             let applied = ToPartition::Applied { txns: std::mem::take(txns), from: self.id };
-            effects.push(PartitionEffect::Partition(decide.primary, applied));
+            effects.push(PartitionEffect::Partition(to, applied));
         }
     }
 
     /// Sends the confirmations that were held back.
     pub(super) fn confirm_commits(&mut self, effects: &mut Vec<PartitionEffect>) {
-        while let Some((primary, txns)) = self.confirmations.pop_first() {
+        while let Some((to, txns)) = self.confirmations.pop_first() {
             if !txns.is_empty() {
                 let applied = ToPartition::Applied { txns, from: self.id };
-                effects.push(PartitionEffect::Partition(primary, applied));
+                effects.push(PartitionEffect::Partition(to, applied));
             }
         }
     }
 
-    /// A transaction has ended here: tells how, and gives up what it held.
+    /// If a transaction has ended here by a mutation: tells how, and gives up what it held.
     pub(super) fn ended(
         &mut self,
         txn: TxnId,
         applied: Applied,
         effects: &mut Vec<PartitionEffect>,
-    ) -> Verdict {
+    ) -> Option<Verdict> {
+        let Applied::Stands(verdict) = applied else { return None };
         self.inquiries.remove(&txn);
-        self.release(txn, effects);
-        match applied {
-            Applied::Stands(verdict) => verdict,
-            _ => Verdict::Abort,
-        }
+        self.polls.remove(&txn);
+        self.give_up(txn, effects);
+        Some(verdict)
     }
 }
 

@@ -1,4 +1,4 @@
-//! What is open for too long: intents whose decision does not come, decisions that are not confirmed,
+//! What is open for too long: intents whose outcome does not come, commits that are not confirmed,
 //! and locks whose Coordinator is lost or silent.
 
 use crate::batch::machine::Machine;
@@ -48,11 +48,11 @@ impl<M: Machine> Partition<M> {
         }
     }
 
-    /// Repeats what is not answered: questions of old intents, decisions not confirmed.
+    /// Repeats what is not answered: questions of old intents, commits not confirmed.
     pub fn tick(&mut self, now: Now, neighbours: &Neighbours, effects: &mut Vec<PartitionEffect>) {
         self.confirm_commits(effects);
-        let (intents, outcomes) = (self.replica.intents(), self.replica.outcomes());
-        self.aged.retain(|txn, _| intents.contains_key(txn) || outcomes.contains_key(txn));
+        let intents = self.replica.intents();
+        self.aged.retain(|txn, _| intents.contains_key(txn));
         self.inherited.retain(|txn| intents.contains_key(txn));
         if !self.is_led_here() {
             self.replica.forget_watches(self.replica.stamped());
@@ -62,6 +62,7 @@ impl<M: Machine> Partition<M> {
         self.replica.forget_watches(stamp);
         self.replica.waiters_mut().pass(stamp);
         self.ask_for_forgotten(now, effects);
+        self.repeat_commits(now, stamp, effects);
         let aged = &mut self.aged;
         // How old it is, and whether anything is to be said about it: `first` ms after it was first
         // seen, and from then on as often as is repeated.
@@ -74,15 +75,10 @@ impl<M: Machine> Partition<M> {
             let Aged { since, next } = *aged.entry(*txn).or_insert(fresh);
             (now.mono.saturating_sub(since), now.mono >= next)
         };
-        let mut drive = Vec::new();
-        for (txn, outcome) in self.replica.outcomes() {
-            let (_, due) = due(txn, outcome.since, REPEAT_AFTER_MS);
-            if due && kept(Rule::PrimaryDrives) {
-                drive.push((*txn, outcome.unconfirmed.clone()));
-            }
-        }
         let mut ask = Vec::new();
-        for (txn, intent) in self.replica.intents() {
+        // An intent without locks has ended, and its mark is on the way.
+        let open = self.replica.intents().iter().filter(|(txn, _)| self.held.contains_key(txn));
+        for (txn, intent) in open {
             let coordinator_lost =
                 neighbours.is_away(txn.node) || neighbours.is_over(txn.node, txn.incarnation);
             let (patience, first) = match self.inherited.contains(txn) {
@@ -90,20 +86,16 @@ impl<M: Machine> Partition<M> {
                 false => (RESOLVE_AFTER_MS, REPEAT_AFTER_MS),
             };
             let (age, due) = due(txn, intent.since, first);
-            let old = age >= patience;
+            let old = age >= patience || self.polls.contains_key(txn);
             if (old || coordinator_lost) && due && kept(Rule::OldIntentsAsk) {
                 ask.push((*txn, intent.primary, intent.primary_life));
             }
         }
-        for (txn, unconfirmed) in drive {
-            self.repeat(txn, now.mono);
-            for partition in unconfirmed {
-                self.tell(txn, Verdict::Commit, partition, effects);
-            }
-        }
         for (txn, primary, primary_life) in ask {
             self.repeat(txn, now.mono);
-            if primary == self.id {
+            if primary == self.id && self.is_in_doubt(txn) {
+                self.poll(txn, effects);
+            } else if primary == self.id {
                 self.end(txn, Verdict::Abort, now, effects);
             } else if neighbours.has_lost(primary, primary_life) {
                 self.inquire(txn, neighbours, effects);
@@ -111,6 +103,22 @@ impl<M: Machine> Partition<M> {
             } else {
                 let ask = ToPartition::Resolve { txn, asker: self.id, primary_life };
                 effects.push(PartitionEffect::Partition(primary, ask));
+            }
+        }
+    }
+
+    /// Tells of commits again that have not been confirmed for a while. Most are in time, so no note
+    /// is kept of each.
+    fn repeat_commits(&mut self, now: Now, stamp: Millis, effects: &mut Vec<PartitionEffect>) {
+        if now.mono < self.repeat_at || !kept(Rule::PrimaryDrives) {
+            return;
+        }
+        for (txn, outcome) in self.replica.outcomes() {
+            if outcome.since.0.saturating_add(REPEAT_AFTER_MS) <= stamp.0 {
+                self.repeat_at = now.mono.saturating_add(REPEAT_AFTER_MS);
+                for participant in &outcome.unconfirmed {
+                    self.tell(*txn, Verdict::Commit, *participant, effects);
+                }
             }
         }
     }

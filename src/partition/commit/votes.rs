@@ -4,14 +4,16 @@
 use super::Deferred;
 use crate::batch::Replies;
 use crate::batch::machine::{ELEMENTS_TOGETHER_MAX, Effort, Machine};
-use crate::ids::{Now, Term, TxnId};
+use crate::ids::{Millis, Now, Term, TxnId};
 use crate::partition::journal::{Certainty, Completion};
 use crate::partition::replica::Mutation;
 use crate::partition::{Partition, PartitionEffect, WaitingRequest};
 use crate::rules::{Rule, kept};
 use crate::store::tables::Access;
 use crate::txn::claims::share_claims;
-use crate::txn::protocol::{Claim, Granule, Lock, Mode, Prepare, Prepared, Ticket, ToCoordinator};
+use crate::txn::protocol::{
+    Claim, Granule, Lock, Mode, Prepare, Prepared, Ticket, ToCoordinator, Watched,
+};
 
 impl<M: Machine> Partition<M> {
     pub(super) fn on_lock(
@@ -134,7 +136,7 @@ impl<M: Machine> Partition<M> {
         let txn = prepare.txn;
         self.clock = self.clock.max(prepare.age.time);
         self.replica.done_below(txn.node, txn.incarnation, prepare.done_below);
-        if self.tickets.contains_key(&txn) {
+        if self.tickets.contains_key(&txn) || self.replica.intents().contains_key(&txn) {
             return;
         }
         if kept(Rule::LatePreparesAreRefused) && self.replica.is_over(txn) {
@@ -169,9 +171,13 @@ impl<M: Machine> Partition<M> {
                 prepare.age,
                 Some(txn),
                 claims,
-                WaitingRequest::Prepare(prepare),
+                WaitingRequest::Prepare(prepare, now.mono),
                 effects,
             );
+            return;
+        }
+        if prepare.is_sole() && watched(&prepare).is_empty() {
+            self.file(prepare, None, &claims, now, effects);
             return;
         }
         self.hold(txn, prepare.age, claims, None, now.mono);
@@ -185,10 +191,9 @@ impl<M: Machine> Partition<M> {
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        let watches = matches!(&prepare.work, Prepared::Share(share) if !share.watched.is_empty());
-        match watches {
-            true => self.when_applied(Deferred::Prepare, prepare, now, effects),
-            false => self.log_intent(prepare, now, effects),
+        match watched(&prepare).is_empty() {
+            true => self.log_intent(prepare, now, effects),
+            false => self.when_applied(Deferred::Prepare, prepare, now, effects),
         }
     }
 
@@ -201,25 +206,15 @@ impl<M: Machine> Partition<M> {
         let txn = prepare.txn;
         // It may have ended while it waited.
         if kept(Rule::LatePreparesAreRefused) && self.replica.is_over(txn) {
-            self.release(txn, effects);
-            self.vote(txn, None, effects);
-            return;
+            return self.vote_against(txn, effects);
         }
-        let stamp = self.stamp(now);
-        let mut watched = Vec::new();
-        if let Prepared::Share(share) = &prepare.work
-            && !share.watched.is_empty()
-        {
-            if !self.replica.is_unchanged(&share.watched, stamp) {
-                self.changed(txn, effects);
-                return;
-            }
-            watched.clone_from(&share.watched);
+        let checked = (!watched(&prepare).is_empty()).then(|| self.stamp(now));
+        if checked.is_some_and(|stamp| !self.replica.is_unchanged(watched(&prepare), stamp)) {
+            return self.changed(txn, effects);
         }
         let mut claims = Vec::new();
         if let Some(held) = self.held.get_mut(&txn) {
             held.unlogged = None;
-            held.watched = watched;
             // Lent to the entry. Where it is applied at once, what is held may be given up there.
             claims = match self.journal {
                 Some(_) => std::mem::take(&mut held.claims),
@@ -230,11 +225,47 @@ impl<M: Machine> Partition<M> {
         if !kept(Rule::ReadKeysArePrepared) {
             released = claims.extract_if(.., |claim| claim.access == Access::Read).collect();
         }
-        self.propose(Mutation::Prepare(prepare, &claims), Completion::Vote(txn), now, effects);
+        let locks_on = self.file(prepare, checked, &claims, now, effects);
         if let (Some(_), Some(held)) = (&self.journal, self.held.get_mut(&txn)) {
             held.claims = claims;
         }
         self.unmark(released, txn, effects);
+        if !locks_on {
+            self.release(txn, effects);
+        }
+    }
+
+    /// Proposes a prepare, unless its replies have to be measured first. Tells whether it needs locks
+    /// from now on: that of a sole participant is ordered by the log, as a single operation is.
+    fn file(
+        &mut self,
+        mut prepare: Box<Prepare>,
+        checked: Option<Millis>,
+        claims: &[Claim],
+        now: Now,
+        effects: &mut Vec<PartitionEffect>,
+    ) -> bool {
+        let (txn, is_sole) = (prepare.txn, prepare.is_sole());
+        if self.is_lengthy(&prepare) {
+            effects.push(PartitionEffect::Coordinator(txn.node, ToCoordinator::Lengthy { txn }));
+            return false;
+        }
+        prepare.checked = checked;
+        self.propose(Mutation::Prepare(prepare, claims), Completion::Vote(txn), now, effects);
+        if let Some(journal) = self.journal.as_mut().filter(|_| is_sole) {
+            journal.note_unlocked(now.mono);
+        }
+        !is_sole
+    }
+
+    /// Drops a prepare that has not become an intent, and never will.
+    pub(in crate::partition) fn vote_against(
+        &mut self,
+        txn: TxnId,
+        effects: &mut Vec<PartitionEffect>,
+    ) {
+        self.release(txn, effects);
+        self.vote(txn, None, effects);
     }
 
     pub(super) fn vote(
@@ -271,12 +302,11 @@ impl<M: Machine> Partition<M> {
         let confirmed = ToCoordinator::Confirmed { txn, partition: self.id, held };
         effects.push(PartitionEffect::Coordinator(txn.node, confirmed));
     }
+}
 
-    /// Whether a watched key of a transaction that has just been prepared had expired by then.
-    pub(super) fn has_lost_watched(&self, txn: TxnId) -> bool {
-        let (held, intent) = (self.held.get(&txn), self.replica.intents().get(&txn));
-        held.zip(intent).is_some_and(|(held, intent)| {
-            self.replica.has_expired_unseen(&held.watched, intent.since)
-        })
+fn watched(prepare: &Prepare) -> &[Watched] {
+    match &prepare.work {
+        Prepared::Share(share) => &share.watched,
+        Prepared::Images(_) | Prepared::Whole(..) => &[],
     }
 }

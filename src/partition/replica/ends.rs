@@ -71,7 +71,7 @@ impl Ends {
         self.of.get(&txn.node).is_some_and(|finished| {
             txn.incarnation < finished.incarnation
                 || txn.incarnation == finished.incarnation
-                    && (txn.sequence < finished.below
+                    && (txn.sequence < finished.below && kept(Rule::FloorClosesAttempts)
                         || finished.ended.contains_key(&(txn.sequence, txn.attempt)))
         })
     }

@@ -1,7 +1,9 @@
 //! What a share replies, worked out on copies of its keys before anything is changed.
 
 use super::Replica;
-use crate::batch::machine::{AnswerBytes, Machine, Scope, TooMuch, may_answer_too_much};
+use crate::batch::machine::{
+    AnswerBytes, Machine, Scope, TooMuch, foretell_all, may_answer_too_much,
+};
 use crate::batch::{Laid, Op, Replies};
 use crate::ids::{Millis, TableIndex};
 use crate::store::tables::Access;
@@ -12,13 +14,10 @@ impl<M: Machine> Replica<M> {
     /// What a share replies, without changing the tables: where that depends on its keys, they are
     /// copied to the scratch tables, and the operations run there.
     pub(super) fn evaluate(&mut self, ops: Laid<'_>, stamp: Millis) -> Result<Replies, TooMuch> {
-        let mut replies = Replies::default();
-        let mut foretold = ops.iter();
-        if foretold.all(|op| M::foretell(&op, &mut replies.bytes).then(|| replies.end()).is_some())
-        {
+        if let Some(replies) = foretell_all::<M>(ops.iter()) {
             return Ok(replies);
         }
-        replies.clear();
+        let mut replies = Replies::default();
         let tables = &self.tables;
         let value = |table, key: &[u8]| tables.value_bytes(table, tables.hasher().hash(key), key);
         if may_answer_too_much::<M>(ops.iter(), value) {

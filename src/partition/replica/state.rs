@@ -72,6 +72,7 @@ impl<M: Machine> Replica<M> {
                 let ops = Runs::read(bytes, 0).and_then(|runs| runs.lay_out(&mut self.layout).ok());
                 ops.is_some_and(|ops| M::knows_all(ops.heads(0, ops.len())))
             }
+            Writes::Applied => true,
             Writes::Outcome(writes) => writes.iter().all(|write| match write {
                 Write::State(_) => true,
                 Write::Run(batch) => M::knows_all(batch.heads()),
@@ -105,7 +106,8 @@ impl<M: Machine> Replica<M> {
     }
 
     /// A number that tells replicas apart which do not hold the same: equal for all that have
-    /// applied the same log, however they came by it. Takes time for every item.
+    /// applied the same log, however they came by it, and no intent ahead of it. Takes time for
+    /// every item.
     ///
     /// What may differ is left out: when items were used last.
     pub fn digest(&self) -> u64 {
@@ -126,7 +128,8 @@ impl<M: Machine> Replica<M> {
                 &**intent;
             let line = format!(
                 "intent {txn} {age} {primary} {participants:?} {primary_life:?} {claims:?} \
-                 {since:?} {writes:?}"
+                 {since:?} {writes:?} {}",
+                intent.voters
             );
             show(line.as_bytes());
         }

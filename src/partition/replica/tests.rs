@@ -8,6 +8,7 @@ use crate::txn::protocol::{Lock, Mode, Share, ToPartition};
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng, SeedableRng};
+use std::collections::BTreeSet;
 
 pub(in crate::partition) const ID: PartitionId = PartitionId(3);
 
@@ -135,7 +136,9 @@ impl Story {
             age: Age { time: self.sequence, node, tie: 0 },
             primary,
             primary_life: Incarnation(1),
-            participants: vec![ID, PartitionId(ID.0 + 1)],
+            participants: [ID, PartitionId(ID.0 + 1)].into_iter().collect(),
+            voters: 0,
+            checked: None,
             synced: false,
             term: None,
             work: Prepared::Share(Share { batch, ..Share::default() }),
@@ -265,7 +268,9 @@ fn share(batch: Batch, sequence: u64, done_below: u64) -> (Prepare, Vec<Claim>) 
         age: Age { time: sequence, node: NodeId(1), tie: 0 },
         primary: ID,
         primary_life: Incarnation(1),
-        participants: vec![ID, PartitionId(9)],
+        participants: [ID, PartitionId(9)].into_iter().collect(),
+        voters: 0,
+        checked: None,
         synced: false,
         term: None,
         work: Prepared::Share(Share { batch, ..Share::default() }),

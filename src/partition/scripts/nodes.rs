@@ -331,6 +331,13 @@ impl Script {
                 let primary_life = Incarnation(args.key("life", 0)?);
                 ToPartition::Resolve { txn, asker, primary_life }
             }
+            // By the Coordinator, and by the primary.
+            "urge" => ToPartition::Poll { txn, asker: None },
+            "poll" => ToPartition::Poll { txn, asker: Some(asker) },
+            "polled" => {
+                let Heard(knowledge) = args.next()?;
+                ToPartition::Polled { txn, from: PartitionId(args.key("from", 1)?), knowledge }
+            }
             "lost" => ToPartition::Lost { txn },
             "inquire" => ToPartition::Inquire { txn, asker },
             "knows" => {
@@ -526,9 +533,11 @@ impl goldenscript::Runner for Script {
                 }
             }
             other => {
+                let handle =
+                    if args.key("late", false)? { Bucket::handle_late } else { Bucket::handle };
                 let message = self.message(other, &mut args, to)?;
                 let mut out = Outbox::default();
-                self.node(on)?.bucket.handle(to, message, now, &mut out);
+                handle(&mut self.node(on)?.bucket, to, message, now, &mut out);
                 self.carry(on, out)?;
             }
         }

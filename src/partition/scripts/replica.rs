@@ -9,7 +9,7 @@ use crate::batch::{Batch, OpCode, OpHead};
 use crate::command::Redis;
 use crate::command::transaction::read_versions;
 use crate::ids::{Incarnation, Millis, NodeId, PartitionId, TableIndex};
-use crate::partition::record::EntryWriter;
+use crate::partition::record::{EntryWriter, OutcomeMark};
 use crate::partition::replica::tests::{ID, hasher, replica};
 use crate::partition::replica::{Applied, AppliedAnswers, Replica};
 use crate::partition::snapshot::Restorer;
@@ -33,6 +33,7 @@ pub struct Script {
     writer: EntryWriter,
     /// What the next entry holds.
     logged: Vec<Logged>,
+    marks: Vec<OutcomeMark>,
     versions: Versions,
     /// The stream of a snapshot, and the digest of what it is of.
     snapshot: Vec<u8>,
@@ -48,6 +49,7 @@ impl Script {
             follower: replica(),
             writer: EntryWriter::new(),
             logged: Vec::new(),
+            marks: Vec::new(),
             versions: Versions::new(),
             snapshot: Vec::new(),
             digest: 0,
@@ -145,6 +147,11 @@ impl goldenscript::Runner for Script {
                 self.writer.decide(txn, verdict);
                 self.note(format!("decide {}", name(txn)));
             }
+            "mark" => {
+                let (Named(txn), Said(verdict)) = (args.next()?, args.next()?);
+                let confirm_to = Default::default();
+                self.marks.push(OutcomeMark { txn, verdict, synced: false, confirm_to });
+            }
             "applied" => {
                 let from = PartitionId(args.key("from", 9)?);
                 let mut txns = Vec::new();
@@ -163,7 +170,7 @@ impl goldenscript::Runner for Script {
             "apply" => {
                 let stamp = Millis(args.next()?);
                 let cut: usize = args.key("cut", 0)?;
-                let entry = self.writer.take(stamp);
+                let entry = self.writer.take_behind(&std::mem::take(&mut self.marks), stamp);
                 self.since.push(entry.clone());
                 self.apply(&entry[..entry.len().saturating_sub(cut)], &mut told)?;
             }
@@ -184,6 +191,7 @@ impl goldenscript::Runner for Script {
                     writeln!(told, "{} has expired", super::text(&key))?;
                 }
             }
+            "early" => self.leader.apply_early(args.next::<Named>()?.0),
             "unchanged" => {
                 let stamp = Millis(args.key("at", 0)?);
                 for key in args.words() {

@@ -188,9 +188,9 @@ fn what_is_not_its_snapshot_is_refused() {
     assert_eq!(restorer.push(b"").unwrap_err(), error, "and stays refused");
     assert_eq!(restorer.finish().err(), Some(error));
     let mut later = stream.clone();
-    later[4] = 3;
+    later[4] = 4;
     let error = Restorer::<Redis>::new(ID, hasher(), LENGTH).push(&later).unwrap_err();
-    assert_eq!(error.to_string(), "damaged at byte 0: snapshot version 3, not 2");
+    assert_eq!(error.to_string(), "damaged at byte 0: snapshot version 4, not 3");
     let error = Restorer::<Redis>::new(ID, hasher(), LENGTH).push(b"*1\r\n$4\r\n").unwrap_err();
     assert_eq!(error.to_string(), "damaged at byte 0: no snapshot");
     // A length that no block has is not waited for.

@@ -2,7 +2,7 @@
 //! partitions have sent, and which of their keys it has changed. Or what follows from the answers to a few
 //! questions.
 
-use super::{Grant, Phase, Transactions, TxnEffect};
+use super::{Grant, Transactions, TxnEffect};
 use crate::batch::machine::{AnswerBytes, Answered, Effort, Machine, Scope, effort_of};
 use crate::batch::refusal::Refusal;
 use crate::batch::{Batch, Op, Replies};
@@ -13,7 +13,6 @@ use crate::store::news::{KeyEvent, KeyNews};
 use crate::store::tables::{Access, KeyHasher, Tables};
 use crate::txn::claims::share_claims;
 use crate::txn::protocol::{Claim, Ended, Granule, Prepared, Share, Work};
-use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl<M: Machine> Transactions<M> {
@@ -94,9 +93,6 @@ impl<M: Machine> Transactions<M> {
             self.confirm(id, grants, Some(replies), effects);
             return;
         }
-        let waiting = grants.keys().copied().collect();
-        let replies = SmallVec::from_iter([(txn.primary, replies)]);
-        txn.phase = Phase::Preparing { waiting, replies };
         let shares = txn.work.shares.iter().map(|(partition, share)| {
             let images = outcome.remove(partition).unwrap_or_default();
             let term = grants.get(partition).map(|grant| grant.term);
@@ -106,7 +102,7 @@ impl<M: Machine> Transactions<M> {
             }
         });
         let work: Vec<_> = shares.collect();
-        self.prepare(id.sequence, work.into_iter(), effects);
+        self.prepare_granted(id, work, replies, effects);
     }
 }
 
@@ -136,9 +132,6 @@ impl<M: Machine> Transactions<M> {
         let work = txn.work.clone();
         if let Some(refusal) = self.hopeless(&work) {
             return self.refuse(id.sequence, refusal, effects);
-        }
-        if let (Some(primary), Some(txn)) = (self.primary(&work), self.current(id)) {
-            txn.primary = primary;
         }
         self.attempt(id.sequence, now, effects);
     }
@@ -178,10 +171,7 @@ impl<M: Machine> Transactions<M> {
             (*partition, term, Prepared::Share(share))
         });
         let work: Vec<_> = work.collect();
-        let waiting = grants.keys().copied().collect();
-        let replies = SmallVec::from_iter([(txn.primary, replies)]);
-        txn.phase = Phase::Preparing { waiting, replies };
-        self.prepare(id.sequence, work.into_iter(), effects);
+        self.prepare_granted(id, work, replies, effects);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Which nodes answer and what they lead, and what that means for the transactions under way: which
 //! of them end, wait, or begin another attempt.
 
-use super::{GATHERED_KEYS_MAX, Phase, Transactions, Txn, TxnEffect};
+use super::{GATHERED_KEYS_MAX, Phase, Transactions, Txn, TxnEffect, Urge};
 use crate::batch::machine::Machine;
 use crate::batch::refusal::Refusal;
 use crate::ids::{Incarnation, NodeId, Now, PartitionId, Term};
@@ -44,6 +44,10 @@ impl<M: Machine> Transactions<M> {
             // leader may not be known yet.
             Phase::Deciding { asked, .. } if txn.primary == partition => *asked = 0,
             Phase::Deciding { .. } => {}
+            Phase::Voting(_) => {
+                let id = txn.id;
+                self.urge(id, Urge::Lost(partition), now, effects);
+            }
             Phase::Locking { .. } | Phase::Preparing { .. } | Phase::Confirming { .. } => {
                 self.abort(sequence, effects);
                 self.pause(sequence, partition, now);
@@ -68,7 +72,7 @@ impl<M: Machine> Transactions<M> {
 
     /// A node can be reached and does not answer. Attempts that need it are aborted, so that they
     /// lock nothing elsewhere meanwhile, and begin again once it answers or others lead what it led.
-    /// Decisions under way are waited for.
+    /// Votes and decisions under way are waited for.
     pub fn node_suspected(&mut self, node: NodeId, now: Now, effects: &mut Vec<TxnEffect>) {
         if node == self.node {
             return;
@@ -111,7 +115,9 @@ impl<M: Machine> Transactions<M> {
             let Some(txn) = self.active.get(&sequence) else { continue };
             let deciding = matches!(txn.phase, Phase::Deciding { .. });
             let primary_lost = self.leader(txn.primary) == Some(node);
-            if deciding && primary_lost && self.is_replicated(txn.primary) {
+            if matches!(txn.phase, Phase::Voting(_)) {
+                self.on_leader_lost(sequence, partition, now, effects);
+            } else if deciding && primary_lost && self.is_replicated(txn.primary) {
                 let primary = txn.primary;
                 self.on_leader_lost(sequence, primary, now, effects);
             } else if deciding && primary_lost {

@@ -65,9 +65,11 @@ fn tell(effect: &TxnEffect) -> String {
             };
             let Prepare { txn, primary, age, .. } = &**prepare;
             let age = age.time;
+            let voters = prepare.participants.iter().take(prepare.voters.into());
+            let voters: String = voters.map(|id| format!(" voter=p{id}")).collect();
             let synced = if prepare.synced { " synced" } else { "" };
             format!(
-                "p{to} prepare {work} attempt={} age={age} primary=p{primary}{synced}",
+                "p{to} prepare {work} attempt={} age={age} primary=p{primary}{synced}{voters}",
                 txn.attempt
             )
         }
@@ -77,6 +79,9 @@ fn tell(effect: &TxnEffect) -> String {
         }
         TxnEffect::Partition(to, ToPartition::Confirm { txn, .. }) => {
             format!("p{to} confirm attempt={}", txn.attempt)
+        }
+        TxnEffect::Partition(to, ToPartition::Poll { txn, .. }) => {
+            format!("p{to} poll attempt={}", txn.attempt)
         }
         TxnEffect::Partition(to, message) => format!("p{to} {message:?}"),
         TxnEffect::Reply(client, Ended::Done(replies)) => {
@@ -170,6 +175,11 @@ impl goldenscript::Runner for Script {
                 let commit = args.key("commit", true)?;
                 let verdict = if commit { Verdict::Commit } else { Verdict::Abort };
                 handle(&mut self.0, ToCoordinator::Decided { txn, verdict }, &mut effects);
+            }
+            "lengthy" => handle(&mut self.0, ToCoordinator::Lengthy { txn }, &mut effects),
+            "pending" => {
+                let partition = PartitionId(args.next()?);
+                handle(&mut self.0, ToCoordinator::Pending { txn, partition }, &mut effects);
             }
             "wound" => handle(&mut self.0, ToCoordinator::Wound { txn }, &mut effects),
             "inquire" => {
@@ -335,6 +345,8 @@ fn scripts() {
         "lost_nodes",
         "patience",
         "classes",
+        "one_round",
+        "missing_votes",
     ];
     for name in scripts {
         let homes = Topology::of_leaders([NodeId(1), NodeId(2), NodeId(3)]).view();
