@@ -92,6 +92,8 @@ pub(super) struct ProposedEntry {
     since: u64,
     pub(super) completions: Vec<Completion>,
     marks: Vec<OutcomeMark>,
+    /// Mutations behind it that were given back. They are settled with it, for the count is in order.
+    given_back: u64,
 }
 
 /// What became of an operation that was proposed.
@@ -286,7 +288,13 @@ impl Journal {
         let entry = EntryWriter::new().take_behind(&self.marks, stamp);
         if let Some(position) = self.group.propose(entry) {
             let (completions, marks) = (Vec::new(), std::mem::take(&mut self.marks));
-            self.flights.push_back(ProposedEntry { position, since: mono, completions, marks });
+            self.flights.push_back(ProposedEntry {
+                position,
+                since: mono,
+                completions,
+                marks,
+                given_back: 0,
+            });
         }
     }
 
@@ -356,7 +364,13 @@ impl Journal {
         self.batch = None;
         match self.leads.then(|| self.group.propose(entry)).flatten() {
             Some(position) => {
-                self.flights.push_back(ProposedEntry { position, since: mono, completions, marks });
+                self.flights.push_back(ProposedEntry {
+                    position,
+                    since: mono,
+                    completions,
+                    marks,
+                    given_back: 0,
+                });
                 Vec::new()
             }
             None => {
@@ -494,6 +508,7 @@ impl<M: Machine> Partition<M> {
             && flight.position.index <= index
         {
             let Some(flight) = journal.flights.pop_front() else { break };
+            journal.settled += flight.given_back;
             if flight.position == (Position { term, index }) {
                 (own, marks) = (Some(flight.completions), flight.marks);
             } else {
@@ -619,7 +634,10 @@ impl<M: Machine> Partition<M> {
         turn: &mut Turn,
     ) {
         if let Some(journal) = &mut self.journal {
-            journal.settled += completions.len() as u64;
+            match journal.flights.back_mut() {
+                Some(flight) => flight.given_back += completions.len() as u64,
+                None => journal.settled += completions.len() as u64,
+            }
         }
         for completion in completions {
             match completion {
@@ -659,7 +677,7 @@ impl<M: Machine> Partition<M> {
             && flight.since.saturating_add(UNKNOWN_AFTER_MS) <= mono
             && let Some(flight) = journal.flights.pop_front()
         {
-            journal.settled += flight.completions.len() as u64;
+            journal.settled += flight.completions.len() as u64 + flight.given_back;
             lose(flight.completions, OpOutcome::Unknown, turn);
         }
     }
