@@ -90,6 +90,8 @@ tables:
 #   unread: 300s          # a client that leaves replies unread for so long is closed
 #   lock_wait: 5s         # waiting for a key that a transaction holds
 #   failover_wait: 5s     # waiting for a partition without a leader; 0 is refused at once
+#   script_memory: 256MiB # of Lua, for one script
+#   script_time: 30s      # a script that runs longer is stopped, and has no effect
 
 # off, error, warn, info, debug or trace; lines go to standard error.
 # log: { level: info }

@@ -18,5 +18,6 @@ pub mod node;
 pub mod peer;
 pub mod pulse;
 pub mod recovery;
+pub mod runner;
 pub mod session;
 pub mod submission;

@@ -11,6 +11,7 @@ pub mod pipeline;
 pub mod refusal;
 pub mod round;
 pub mod runs;
+pub mod source;
 
 use crate::ids::{PartitionId, TableIndex};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser::SerializeTuple};
@@ -32,6 +33,13 @@ pub struct OpHead {
     pub resp3: bool,
     /// The placing hash of its first key ([`crate::store::tables::KeyHasher::hash`]); 0 if it has none.
     pub hash: u64,
+}
+
+impl OpHead {
+    /// The head of an operation that is about its partition, and no key or table of it.
+    pub fn without_keys(code: OpCode, partition: PartitionId) -> OpHead {
+        OpHead { code, partition, table: TableIndex::default(), resp3: false, hash: 0 }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +100,13 @@ impl<'a> Args<'a> {
         &self.data[start as usize..end as usize]
     }
 
+    /// The arguments from `first` on.
+    #[inline]
+    pub fn tail(&self, first: usize) -> Args<'a> {
+        let (before, ends) = self.ends.split_at(first.min(self.len()));
+        Args { data: self.data, start: before.last().copied().unwrap_or(self.start), ends }
+    }
+
     /// The arguments in order.
     pub fn iter(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let args = *self;
@@ -137,6 +152,11 @@ impl Batch {
         self.data.len()
     }
 
+    /// Bytes that it takes in a log.
+    pub fn written_bytes(&self) -> usize {
+        self.data.len() + self.ends.len() * END_BYTES + self.ops.len() * HEAD_BYTES
+    }
+
     /// Bytes of arguments that it can hold without growing.
     pub fn capacity(&self) -> usize {
         self.data.capacity()
@@ -149,12 +169,18 @@ impl Batch {
         self.ops.clear();
     }
 
+    /// Appends an argument of the operation that is pushed next, before those that it is pushed with.
+    #[inline]
+    pub fn push_arg(&mut self, arg: &[u8]) {
+        self.data.extend_from_slice(arg);
+        self.ends.push(self.data.len() as u32);
+    }
+
     /// Appends an operation.
     #[inline]
     pub fn push<'b>(&mut self, head: OpHead, args: impl IntoIterator<Item = &'b [u8]>) {
         for arg in args {
-            self.data.extend_from_slice(arg);
-            self.ends.push(self.data.len() as u32);
+            self.push_arg(arg);
         }
         self.ops.push(Placed { head, args_end: self.ends.len() as u32 });
     }

@@ -13,12 +13,14 @@ pub mod argv;
 mod bits;
 pub mod blocked;
 mod blocking;
+pub mod catalog;
 pub mod client;
 mod cluster;
 mod connection;
 mod describe;
 mod double;
 pub mod dump;
+pub mod effects;
 mod events;
 pub mod eventual;
 pub mod facts;
@@ -39,6 +41,7 @@ pub mod pubsub;
 mod rename;
 pub mod reply;
 pub mod scan;
+pub mod scripts;
 mod server;
 mod sets;
 pub mod settings;
@@ -52,6 +55,7 @@ mod tests;
 pub mod tracking;
 pub mod transaction;
 mod waits;
+pub mod workspace;
 
 use crate::batch::machine::{
     Answered, EFFORT_TOGETHER_MAX, ELEMENTS_TOGETHER_MAX, Machine, Quorum, Scope, too_long,
@@ -249,6 +253,9 @@ impl Machine for Redis {
 
     fn foretell(op: &Op<'_>, reply: &mut Vec<u8>) -> bool {
         let Some((spec, _)) = spec::by_code(op.head.code) else { return false };
+        if matches!(op.head.code, effects::EFFECT | effects::GROWING_EFFECT) {
+            return true;
+        }
         let is_ok = match spec.name {
             "mset" => true,
             "set" => op.args.len() == 2,
@@ -362,6 +369,7 @@ pub fn refusal_text(refusal: &Refusal) -> String {
         Refusal::Locked => "TRYAGAIN a transaction holds the key for too long".into(),
         Refusal::Contention => "TRYAGAIN the transaction lost its locks too often".into(),
         Refusal::Full => "OOM command not allowed when used memory > 'maxmemory'.".into(),
+        Refusal::Busy => "BUSY Redis is busy running a script. You can stop it with SCRIPT KILL or FUNCTION KILL.".into(),
         Refusal::Stopping => "CLUSTERDOWN the node is stopping".into(),
     }
 }
@@ -471,6 +479,13 @@ pub fn resolve(argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<&'static Spec> {
         return None;
     }
     Some(sub)
+}
+
+/// Whether it is an `XREAD` or `XREADGROUP` that would wait.
+pub fn waits_for_entries(spec: &Spec, argv: Argv<'_>) -> bool {
+    spec.flags & spec::BLOCKING != 0
+        && spec.doc.group == CommandGroup::Stream
+        && streams::read::StreamsAsked::has_block(argv, spec.access() == Access::Write)
 }
 
 /// Whether it is `EXEC`: one that [`resolve`] refuses ends the transaction all the same.

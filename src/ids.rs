@@ -19,6 +19,9 @@ impl fmt::Display for NodeId {
 /// How many tables a cluster has: what `SELECT` accepts is `0..TABLES`.
 pub const TABLES: usize = 16;
 
+/// The same with [`TableIndex::CATALOG`].
+pub const STORED_TABLES: usize = TABLES + 1;
+
 /// A table's index, `0..TABLES`: what `SELECT n` chooses.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
@@ -27,6 +30,14 @@ pub const TABLES: usize = 16;
 pub struct TableIndex(u8);
 
 impl TableIndex {
+    /// The table of scripts and functions. Clients cannot select it, and it is not among [`TableIndex::all`].
+    pub const CATALOG: TableIndex = TableIndex(TABLES as u8);
+
+    /// The tables that a partition stores: those of clients, and the catalog.
+    pub fn stored() -> impl Iterator<Item = TableIndex> {
+        (0..STORED_TABLES as u8).map(TableIndex)
+    }
+
     /// The table with this index, or `None` when there is no such table.
     pub fn new(index: u8) -> Option<TableIndex> {
         (usize::from(index) < TABLES).then_some(TableIndex(index))

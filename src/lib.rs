@@ -1,7 +1,7 @@
 //! Quorate: a distributed hash table that speaks the Redis protocol and commits across nodes.
 //!
 //! Decisions are plain synchronous code: in [`store`], [`batch`], [`txn`], [`consensus`], [`partition`],
-//! [`cluster`] and [`command`]. Mailboxes are in [`actors`], bytes in [`net`] and [`storage`].
+//! [`cluster`], [`command`] and [`scripting`]. Mailboxes are in [`actors`], bytes in [`net`] and [`storage`].
 //! ARCHITECTURE.md is the map.
 
 #![cfg_attr(test, allow(clippy::disallowed_macros, reason = "a test may print what it has found"))]
@@ -47,12 +47,14 @@ pub mod consensus;
 pub mod error;
 pub mod ids;
 pub mod logging;
+pub mod lua;
 pub mod memory;
 pub mod metrics;
 pub mod net;
 pub mod partition;
 pub mod pubsub;
 pub mod rules;
+pub mod scripting;
 pub mod storage;
 pub mod store;
 pub mod txn;

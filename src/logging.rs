@@ -87,6 +87,8 @@ pub fn init(level: LevelFilter, clock: fn() -> crate::ids::Millis) -> Result<(),
             _ => String::new(),
         };
         last(&format!("quorate: {panic}{trace}"));
+        // A node must not go on without one of its threads, in whichever way it was built.
+        std::process::abort();
     }));
     Ok(())
 }

@@ -22,6 +22,7 @@ mod commit;
 mod foresight;
 mod inquiry;
 pub mod journal;
+mod pending;
 pub mod record;
 mod replace;
 pub mod replica;
@@ -33,6 +34,7 @@ pub use self::foresight::Foresight;
 
 use crate::batch::Op;
 use crate::batch::machine::{Machine, Scope};
+use crate::batch::refusal::Refusal;
 use crate::cluster::topology::Topology;
 use crate::consensus::Group;
 use crate::ids::Term;
@@ -48,8 +50,8 @@ use crate::txn::claims::claims_of;
 use crate::txn::coordinator::DECIDE_MAX_MS;
 use crate::txn::lock_table::{LockTable, Released};
 use crate::txn::protocol::{
-    Acquire, Claim, Granule, Knowledge, Lock, Participants, Prepare, Ticket, ToCoordinator,
-    ToLocks, ToPartition, Verdict,
+    Acquire, Claim, Granule, Knowledge, Lock, Participants, Prepare, Referral, Ticket,
+    ToCoordinator, ToLocks, ToPartition, Verdict,
 };
 use commit::Deferred;
 use inquiry::Inquiry;
@@ -109,6 +111,8 @@ pub enum PartitionEffect {
     Coordinator(NodeId, ToCoordinator),
     /// Tell another partition (or this one), at its leader.
     Partition(PartitionId, ToPartition),
+    /// Tell the replica of a partition on a node, whether it leads or not.
+    Replica(NodeId, PartitionId, ToPartition),
     /// Tell the lock manager of this node.
     Locks(ToLocks),
     /// Tell a client that what it waits for has come.
@@ -200,6 +204,7 @@ enum WaitingRequest {
     /// A single operation; the Bucket holds it.
     Op,
     Lock(Box<Lock>),
+    Extend(Box<Lock>),
     /// And since when it waits, by the monotonic clock.
     Prepare(Box<Prepare>, u64),
 }
@@ -251,6 +256,10 @@ pub struct Partition<M> {
     tickets: BTreeMap<TxnId, Ticket>,
     /// What waits for earlier mutations to be applied, or for a lease.
     deferred: Vec<Deferred>,
+    /// Locks that the leader has referred here, and since when by the monotonic clock.
+    referrals: Vec<(Referral, u64)>,
+    /// Transactions whose scripts have run for long.
+    busy: BTreeSet<TxnId>,
     inquiries: BTreeMap<TxnId, Inquiry>,
     /// As a primary: the voters that have not answered its poll.
     polls: BTreeMap<TxnId, Participants>,
@@ -329,6 +338,8 @@ impl<M: Machine> Partition<M> {
             queued: BTreeMap::new(),
             tickets: BTreeMap::new(),
             deferred: Vec::new(),
+            referrals: Vec::new(),
+            busy: BTreeSet::new(),
             inquiries: BTreeMap::new(),
             polls: BTreeMap::new(),
             repeat_at: 0,
@@ -410,7 +421,12 @@ impl<M: Machine> Partition<M> {
             return Took::NotLeader;
         }
         if !self.locks.is_empty() && self.blocks(op) {
-            return Took::Blocked(claims_of::<M>(std::iter::once(*op)));
+            let claims = claims_of::<M>(std::iter::once(*op));
+            if !self.is_busy(&claims) {
+                return Took::Blocked(claims);
+            }
+            M::refuse(&Refusal::Busy, reply);
+            return Took::Done;
         }
         self.run(op, now, waiter, true, reply)
     }
@@ -452,6 +468,9 @@ impl<M: Machine> Partition<M> {
             reply.truncate(start);
         }
         journal.propose(Mutation::Run(*op), Completion::Reply(waiter));
+        if let Some((pending, proposed)) = journal.pending() {
+            pending.note::<M>(op, self.replica.tables().hasher(), proposed);
+        }
         Took::Filed
     }
 
@@ -601,6 +620,13 @@ impl<M: Machine> Partition<M> {
                 removed += usize::from(match &mut self.journal {
                     Some(journal) => {
                         journal.propose(mutation, Completion::Nothing);
+                        if let Some((pending, proposed)) = journal.pending() {
+                            pending.doubt(
+                                table,
+                                self.replica.tables().hasher().hash(&key),
+                                proposed,
+                            );
+                        }
                         true
                     }
                     None => self.replica.apply(mutation, stamp, &mut Vec::new()) == Applied::Done,
@@ -665,6 +691,7 @@ impl<M: Machine> Partition<M> {
                 self.hold_granted(lock.txn, lock.age, claims, Some(self.term), now, effects);
                 self.lock(lock, now, effects);
             }
+            WaitingRequest::Extend(lock) => self.extended(lock, &claims, now, effects),
             WaitingRequest::Prepare(prepare, since) => {
                 self.hold_granted(prepare.txn, prepare.age, claims, None, now, effects);
                 match prepare.voters > 0 && now.mono >= since.saturating_add(QUEUED_MAX_MS) {
@@ -808,6 +835,7 @@ impl<M: Machine> Partition<M> {
 
     /// Gives up all that a transaction holds or waits for here.
     fn release(&mut self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
+        self.busy.remove(&txn);
         if let Some(ticket) = self.tickets.remove(&txn) {
             self.cancel(ticket, effects);
         }

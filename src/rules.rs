@@ -102,11 +102,17 @@ pub enum Rule {
     CopiesAreCompared,
     /// What has expired by the clock of one copy of an eventual table is not deleted for the others.
     ExpiryIsNoDeletion,
+    /// A transaction is granted more locks only where it still holds those that it was granted before.
+    ExtensionsNeedTheirLocks,
+    /// A replica shows locked keys only once it has applied what its leader had when it locked them.
+    ReferralsWaitForTheLog,
+    /// It is told the commits that the leader has applied ahead of the log, and applies them too.
+    ReferralsCarryCommits,
 }
 
 impl Rule {
     /// Every rule.
-    pub const ALL: [Rule; 45] = [
+    pub const ALL: [Rule; 48] = [
         Rule::LocksAreAuthoritative,
         Rule::WoundThroughCoordinator,
         Rule::OlderWounds,
@@ -152,6 +158,9 @@ impl Rule {
         Rule::FarewellsAreConfirmed,
         Rule::CopiesAreCompared,
         Rule::ExpiryIsNoDeletion,
+        Rule::ExtensionsNeedTheirLocks,
+        Rule::ReferralsWaitForTheLog,
+        Rule::ReferralsCarryCommits,
     ];
 }
 

@@ -69,6 +69,8 @@ mod peers;
 mod pipelines;
 #[path = "cluster/resources.rs"]
 mod resources;
+#[path = "cluster/scripts.rs"]
+mod scripts;
 #[path = "cluster/server.rs"]
 mod server;
 #[path = "cluster/transactions.rs"]

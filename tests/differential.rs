@@ -26,6 +26,8 @@ mod events;
 mod generator;
 #[path = "differential/rows.rs"]
 mod rows;
+#[path = "differential/scripts.rs"]
+mod scripts;
 #[path = "differential/sides.rs"]
 mod sides;
 
@@ -86,6 +88,15 @@ fn redis_answers_what_redis_answers() {
 
 /// Asks both sides so many commands.
 fn compare(sides: &mut Sides, commands: usize) {
+    compare_rounds(sides, commands, |generator| generator.round(ROUND));
+}
+
+/// The same, in rounds that are made so.
+fn compare_rounds(
+    sides: &mut Sides,
+    commands: usize,
+    mut round: impl FnMut(&mut Generator) -> Vec<Step>,
+) {
     let seed = number("QUORATE_DIFFERENTIAL_SEED", 1) as u64;
     // All differences of a run are worth more than the first one, to whoever has to mend them.
     let wanted = number("QUORATE_DIFFERENTIAL_FINDINGS", 1);
@@ -95,7 +106,7 @@ fn compare(sides: &mut Sides, commands: usize) {
     let mut findings = Vec::new();
     let mut done = 0;
     while done < commands {
-        let round: Vec<Step> = generator.round(ROUND);
+        let round = round(&mut generator);
         done += round.iter().map(|step| step.requests.len()).sum::<usize>();
         let Err(mismatch) = sides.run(&round) else { continue };
         // The same command may differ in a hundred places: one is enough.

@@ -30,7 +30,12 @@ const MAY_KNOW: &[(&str, &[&str])] = &[
     ("consensus", &["ids", "rules"]),
     ("pubsub", &["ids", "rules", "store"]),
     ("partition", &["ids", "rules", "store", "batch", "cluster", "txn", "consensus"]),
-    ("command", &["ids", "error", "store", "batch", "txn", "cluster", "pubsub"]),
+    ("lua", &[]),
+    ("command", &["ids", "error", "store", "batch", "txn", "cluster", "pubsub", "lua"]),
+    (
+        "scripting",
+        &["ids", "store", "batch", "txn", "cluster", "pubsub", "partition", "lua", "command"],
+    ),
     // What carries.
     ("storage", &["ids", "error"]),
     (
@@ -65,7 +70,9 @@ const MAY_KNOW: &[(&str, &[&str])] = &[
             "partition",
             "cluster",
             "pubsub",
+            "lua",
             "command",
+            "scripting",
             "storage",
             "net",
         ],
@@ -94,8 +101,19 @@ const MAY_KNOW: &[(&str, &[&str])] = &[
 ];
 
 /// The rooms that decide: no clock, socket, file, thread or dice.
-const PURE: &[&str] =
-    &["rules", "store", "batch", "txn", "consensus", "partition", "cluster", "pubsub", "command"];
+const PURE: &[&str] = &[
+    "rules",
+    "store",
+    "batch",
+    "txn",
+    "consensus",
+    "partition",
+    "cluster",
+    "pubsub",
+    "lua",
+    "command",
+    "scripting",
+];
 
 /// Each foreign crate and where it may be met: a file, or a folder with the file of its name.
 ///
@@ -104,24 +122,35 @@ const MET_IN: &[(&str, &[&str])] = &[
     ("actix", &["src/actors", "src/cli"]),
     ("actix_rt", &["src/actors", "src/cli"]),
     ("axum", &["src/net/http"]),
-    ("base64", &["src/net/http"]),
+    ("base64", &["src/net/http", "src/cli/admin/functions"]),
     ("bytes", EVERYWHERE),
     ("clap", &["src/cli"]),
     ("crc32fast", &["src/storage", "src/command", "src/store/pages", "src/cli/admin"]),
     ("fern", &["src/logging"]),
-    ("foldhash", &["src/store", "src/txn", "src/partition/replica", "src/pubsub"]),
-    ("hashbrown", &["src/partition", "src/txn", "src/command/scan", "src/pubsub"]),
+    ("foldhash", &["src/store", "src/txn", "src/partition", "src/pubsub"]),
+    (
+        "hashbrown",
+        &[
+            "src/partition",
+            "src/txn",
+            "src/command/scan",
+            "src/command/workspace",
+            "src/pubsub",
+            "src/scripting",
+        ],
+    ),
     ("futures", &["src/actors", "src/net"]),
     ("hdrhistogram", &["src/metrics", "src/net/load", "src/cli/bench"]),
     ("hyper", &["src/net/http"]),
     ("hyper_util", &["src/net/http"]),
-    ("itoa", &["src/command", "src/net"]),
+    ("itoa", &["src/lua", "src/command", "src/net"]),
     ("libc", &["src/storage/disk", "src/cli/clock", "src/cli/descriptors", "src/lib"]),
     ("libm", &["src/command/geo/geohash"]),
     ("log", EVERYWHERE),
     ("memchr", EVERYWHERE),
     ("mimalloc", &["src/memory"]),
     ("mio", &["src/net/load"]),
+    ("mlua", &["src/lua"]),
     ("plotters", &["src/cli/bench"]),
     ("protobuf", &["src/consensus"]),
     ("quorate_chat", &["src/cli/chat", "src/cli/local"]),
@@ -135,6 +164,7 @@ const MET_IN: &[(&str, &[&str])] = &[
     ("serde_bytes", EVERYWHERE),
     ("serde_json", &["src/actors", "src/cli", "src/metrics", "src/net/http"]),
     ("serde_saphyr", &["src/config"]),
+    ("sha1_smol", &["src/lua"]),
     ("slog", &["src/consensus"]),
     ("smallvec", EVERYWHERE),
     ("tempfile", &["src/cli"]),
@@ -148,7 +178,7 @@ const PATHS: &[(&str, &[&str])] = &[
     ("tokio::net", &["src/net"]),
     ("std::net", &["src/net", "src/config", "src/cli"]),
     ("std::fs", &["src/config", "src/storage", "src/cli", "src/logging"]),
-    ("std::process", &["src/main", "src/cli", "src/actors/metrics"]),
+    ("std::process", &["src/main", "src/cli", "src/logging", "src/actors/metrics"]),
     ("std::env", &["src/main", "src/cli", "src/actors/metrics"]),
     ("std::thread", &["src/cli", "src/config", "src/logging", "src/net/load", "src/storage/disk"]),
     ("std::sync::Mutex", &[]),
@@ -192,6 +222,7 @@ const TEST_FILES: &[&str] = &[
     "src/simulation/network.rs",
     "src/simulation/pipelines.rs",
     "src/simulation/scripted.rs",
+    "src/simulation/scripted/interactive.rs",
     "src/simulation/scripted/voting.rs",
     "src/simulation/steps.rs",
     "src/simulation/mutants.rs",

@@ -280,6 +280,9 @@ impl Book {
                     dispatch.to_coordinator(self, to, message)
                 }
                 PartitionEffect::Partition(to, message) => dispatch.to_partition(self, to, message),
+                PartitionEffect::Replica(node, to, message) => {
+                    dispatch.to_replica(self, node, to, message)
+                }
                 PartitionEffect::Locks(message) => self.tell_locks(message),
                 PartitionEffect::Wake(waiter) => dispatch.to_client(self, waiter),
             }

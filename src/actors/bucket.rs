@@ -9,6 +9,7 @@ mod messages;
 mod moves;
 mod quorum;
 mod report;
+mod scripts;
 
 pub use self::messages::{
     Answer, Archived, Ask, Connect, Execute, Failure, ForPartitions, Granted, HandOver, Inform,
@@ -353,7 +354,7 @@ impl Handler<Serve> for Bucket {
                 }
                 continue;
             }
-            match self.core.execute(batch, replies, now, &mut self.out) {
+            match self.run(batch, replies, now) {
                 Executed::Done(batch, replies) => {
                     let ended = Instant::now();
                     slot.give(Served { batch, replies, took: ended - begun });

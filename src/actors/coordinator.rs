@@ -1,7 +1,9 @@
 //! The Coordinator: the startup barrier, and the transactions begun on this node.
 
+mod interactive;
 mod replicas;
 
+pub use self::interactive::{Interact, Proceed, TxnNews};
 pub use self::replicas::{Kept, Makers, Replicas};
 
 use self::replicas::Decided;
@@ -26,7 +28,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 /// How often transactions that wait are looked after.
@@ -48,6 +50,8 @@ pub struct Coordinator {
     barrier: Barrier,
     transactions: Transactions<crate::command::Redis>,
     clients: BTreeMap<ClientId, oneshot::Sender<Ended>>,
+    /// The clients of interactive transactions.
+    interactive: BTreeMap<ClientId, mpsc::UnboundedSender<TxnNews>>,
     next_client: u64,
     effects: Vec<coordinator::TxnEffect>,
     dispatch: Dispatch,
@@ -178,6 +182,7 @@ impl Coordinator {
             barrier,
             transactions,
             clients: BTreeMap::new(),
+            interactive: BTreeMap::new(),
             next_client: 0,
             effects: Vec::new(),
             dispatch: Dispatch::default(),
@@ -215,6 +220,13 @@ impl Coordinator {
                     if let Some(waiting) = self.clients.remove(&client) {
                         // A Session that is gone needs no answer.
                         let _ = waiting.send(ended);
+                    } else if let Some(waiting) = self.interactive.remove(&client) {
+                        let _ = waiting.send(TxnNews::Ended(ended));
+                    }
+                }
+                coordinator::TxnEffect::Shown(client, attempt, shown) => {
+                    if let Some(waiting) = self.interactive.get(&client) {
+                        let _ = waiting.send(TxnNews::Shown(attempt, shown));
                     }
                 }
             }

@@ -34,9 +34,14 @@ impl Dispatch {
         if to.index() >= book.topology.placement().len() {
             return;
         }
-        match book.leader(to) {
-            node if node == book.node => self.to_partition_here(book, to, message),
-            node => self.peers.entry(node).or_default().push(Packet::Partition(to, message)),
+        self.to_replica(book, book.leader(to), to, message);
+    }
+
+    /// For a node's replica of a partition.
+    pub fn to_replica(&mut self, book: &Book, node: NodeId, to: PartitionId, message: ToPartition) {
+        match node == book.node {
+            true => self.to_partition_here(book, to, message),
+            false => self.peers.entry(node).or_default().push(Packet::Partition(to, message)),
         }
     }
 

@@ -11,6 +11,7 @@ mod mail;
 mod monitors;
 mod outlet;
 mod pause;
+mod scripts;
 mod slow;
 mod tally;
 mod tracking;
@@ -19,6 +20,7 @@ pub use self::alarm::{Alarm, News, Office};
 pub use self::clients::{Entry, Place, Signal};
 pub use self::monitors::{Feed, MONITOR_QUEUE};
 pub use self::outlet::Outlet;
+pub use self::scripts::Arrival;
 pub use self::tally::Tally;
 
 use self::alarm::Offices;
@@ -27,6 +29,7 @@ use self::mail::Mail;
 use self::monitors::Monitors;
 use self::outlet::UnreadLimit;
 use self::pause::{Pause, Pauses};
+use self::scripts::Scripts;
 use self::slow::SlowRounds;
 use self::tally::Tallies;
 use self::tracking::Trackers;
@@ -34,6 +37,7 @@ use self::tracking::Trackers;
 use crate::actors::book::Book;
 use crate::actors::bucket::Bucket;
 use crate::actors::metrics::Metrics;
+use crate::actors::runner::RunnerLink;
 use crate::actors::submission::SubmissionQueue;
 use crate::cluster::barrier::Standing;
 use crate::cluster::slots::Atlas;
@@ -44,6 +48,7 @@ use crate::command::settings::Settings;
 use crate::config::Limits;
 use crate::ids::{Millis, Now, PartitionId};
 use crate::metrics::Counters;
+use crate::scripting::ScriptLimits;
 use crate::store::tables::KeyHasher;
 use actix::Addr;
 use std::cell::{Cell, RefCell};
@@ -74,6 +79,14 @@ pub struct Setup {
     pub slow: Arc<AtomicU64>,
     /// Bytes of the node's tables, as its Buckets last looked.
     pub table_bytes: Arc<AtomicUsize>,
+    /// Whether each partition has a log.
+    pub logged: Arc<[bool]>,
+    /// The partition that has the scripts and functions.
+    pub catalog: PartitionId,
+    /// What scripts may take.
+    pub scripts: ScriptLimits,
+    /// Where long ones run.
+    pub runner: RunnerLink,
 }
 
 impl Setup {
@@ -102,6 +115,8 @@ pub struct Local {
     pub counters: RefCell<Counters>,
     /// Batches of its Sessions for its Bucket.
     pub submissions: SubmissionQueue,
+    /// What it keeps for scripts.
+    pub scripts: Scripts,
     /// Its Bucket.
     pub bucket: Addr<Bucket>,
     /// Its Bucket among the destinations of the book.
@@ -168,6 +183,7 @@ impl Local {
         let routes = Routes { epoch: book.topology.epoch(), of: book.routes().collect() };
         Rc::new(Local {
             book,
+            scripts: Scripts::new(&setup),
             setup,
             submissions: SubmissionQueue::default(),
             bucket,
@@ -207,6 +223,11 @@ impl Local {
     #[inline]
     pub fn route(&self, partition: PartitionId) -> u16 {
         self.routes.borrow().of[partition.index()]
+    }
+
+    /// The Bucket of this arbiter, as a destination.
+    pub fn own(&self) -> usize {
+        self.own
     }
 
     /// Whether a destination is the Bucket of this arbiter.
@@ -318,6 +339,7 @@ impl Local {
         let settings = &facts.settings;
         let thresholds = Thresholds::of(settings, &self.setup.limits);
         self.thresholds.set(thresholds);
+        self.scripts.evaluator.borrow_mut().set_thresholds(settings.collections());
         self.mail.unread.set(unread_limit(settings));
         self.mail.events.set(settings.events());
         self.trackers.keys_max.set(settings.size("tracking-table-max-keys"));

@@ -8,12 +8,15 @@
 
 mod ask;
 mod blocked;
+mod catalog;
+mod convoy;
 mod flight;
 mod http;
 mod messages;
 mod node_query;
 mod outcome;
 mod redirect;
+mod scripts;
 mod transaction;
 
 pub use self::http::run;
@@ -21,6 +24,7 @@ pub use self::http::run;
 use self::flight::{Away, Begun, Finish, HELD_BYTES_MAX, Sink, Spread, TRANSACTIONS_MAX};
 use self::messages::{forget_topics, publish};
 use self::node_query::killed;
+use self::scripts::{Calls, is_call};
 use self::transaction::{control_transaction, enqueue, forget_watched, waits_for_exec};
 use crate::actors::local::{Entry, Local, Outlet};
 use crate::batch::Batch;
@@ -36,6 +40,7 @@ use crate::command::plan::{self, PieceLayout, Placing, Plan};
 use crate::command::pubsub::{self, PubSubCall};
 use crate::command::reply::Reply;
 use crate::command::scan::Walk;
+use crate::command::scripts::ScriptCommand;
 use crate::command::spec::{self, ADMIN, BLOCKING, KEY, LOADING, NO_AUTH, Run, Spec, WRITE};
 use crate::command::tracking::visit_keys_read;
 use crate::command::transaction::{Queue, Script, Watching};
@@ -163,6 +168,8 @@ struct Gathered {
     flight: Flight,
     /// The transactions among them, until they are begun.
     spreads: Vec<Option<Spread>>,
+    /// Calls of scripts, behind all others.
+    calls: Option<Box<Calls>>,
 }
 
 /// What comes after the requests gathered.
@@ -179,6 +186,10 @@ enum Next {
     Watch(ArgvBuf, Plan),
     /// `EXEC`, of a queue and what it watches, or one that changes the connection.
     Exec(Work, Script),
+    /// `EXEC` of a queue that calls scripts.
+    ScriptedExec(Queue),
+    /// A command about scripts or functions.
+    Catalog(ScriptCommand, ArgvBuf),
     /// A step after the other.
     Walk(Walk),
     /// A command that waits until there is something for it, and for how many milliseconds.
@@ -191,6 +202,8 @@ enum Next {
     Held,
     /// `RESET`, held until the client subscribes to nothing.
     Leave,
+    /// What follows them is no request: this is told, and the connection ends.
+    Malformed(Vec<u8>),
     /// The connection ends with them.
     Close,
 }
@@ -230,7 +243,7 @@ impl Session {
             limits,
             input: Vec::with_capacity(READ_BYTES),
             requests: Requests::new(),
-            gathered: Gathered { flight, spreads: Vec::new() },
+            gathered: Gathered { flight, spreads: Vec::new(), calls: None },
             away: (0..destinations).map(|_| Away::Here).collect(),
             begun: Vec::new(),
             out: Vec::new(),
@@ -251,10 +264,18 @@ impl Session {
                     Box::pin(self.begin_reads()).await?;
                 }
                 self.fly(Sink::Client).await?;
+                if self.gathered.calls() > 0 {
+                    Box::pin(self.call_scripts()).await?;
+                }
                 if self.state.reads.writing {
                     Box::pin(self.end_writes()).await?;
                 }
-                if reads && !matches!(next, Next::Exec(..) | Next::Spread(..) | Next::Each(..)) {
+                if reads
+                    && !matches!(
+                        next,
+                        Next::Exec(..) | Next::ScriptedExec(_) | Next::Spread(..) | Next::Each(..)
+                    )
+                {
                     self.end_reads();
                 }
                 if self.local.is_crowded() {
@@ -295,6 +316,17 @@ impl Session {
                         Box::pin(self.exec(work, script)).await?;
                         self.note_last(begun);
                     }
+                    Next::ScriptedExec(queue) => {
+                        Box::pin(self.exec_scripted(queue)).await?;
+                        self.note_last(begun);
+                    }
+                    Next::Catalog(command, argv_buf) => {
+                        let mut reply = Reply::new(&mut self.out, self.state.client.resp3);
+                        Box::pin(catalog::serve(&self.local, command, argv_buf.argv(), &mut reply))
+                            .await;
+                        self.write_out().await?;
+                        self.note_last(begun);
+                    }
                     Next::Walk(walk) => {
                         Box::pin(self.walk(walk)).await?;
                         self.note_last(begun);
@@ -302,6 +334,11 @@ impl Session {
                     Next::Block(call, ms) => Box::pin(self.block(call, ms)).await?,
                     Next::Held => Box::pin(self.wait_for_pause()).await?,
                     Next::Leave => Box::pin(self.leave_topics()).await,
+                    Next::Malformed(error) => {
+                        Reply::new(&mut self.out, false).error_bytes(&error);
+                        self.write_out().await?;
+                        return self.finish().await;
+                    }
                     Next::Close => return self.finish().await,
                 }
                 if reads {
@@ -353,7 +390,7 @@ impl Session {
     /// Takes requests from the input, as many as can be served together.
     fn gather(&mut self) -> Next {
         let mut next = Next::Read;
-        let mut bytes = 0;
+        let (mut bytes, mut calls) = (0, 0);
         let pipeline = self.local.setup.limits.pipeline;
         self.state.is_awake = false;
         // Once: operations on a key go to one and the same node.
@@ -368,17 +405,19 @@ impl Session {
                 Ok(Some(argv)) => argv,
                 Ok(None) => break,
                 Err(error) => {
-                    let own = self.gathered.flight.own();
-                    Reply::new(own, false).error_bytes(&error.reply_text());
-                    answered(&self.local, None, &mut self.gathered);
+                    self.state.client.last = None;
                     self.state.client.begin_answer();
-                    if self.state.client.holds_answer() {
-                        self.gathered.flight.mute_last();
-                    }
-                    next = Next::Close;
+                    self.mute = self.state.client.holds_answer();
+                    next = Next::Malformed(error.reply_text());
                     break;
                 }
             };
+            if calls > 0 && !is_call(argv) {
+                // A script may touch any key, so what follows it waits.
+                self.held = argv.from(0).collect();
+                next = Next::Flush;
+                break;
+            }
             bytes += argv.bytes();
             self.state.client.begin_answer();
             let request = request(argv, &mut self.state, &self.local, &mut self.gathered);
@@ -397,11 +436,12 @@ impl Session {
                 next = waits;
                 break;
             }
+            calls = self.gathered.calls();
             let flight = &mut self.gathered.flight;
-            if self.mute {
+            if self.mute && calls == 0 {
                 flight.mute_last();
             }
-            if flight.len() >= pipeline
+            if flight.len() + calls >= pipeline
                 || bytes >= GATHER_BYTES_MAX
                 || flight.spreads() >= TRANSACTIONS_MAX
             {
@@ -620,6 +660,19 @@ fn request(
                     call => Some(Next::Messages(call, argv.from(0).collect())),
                 };
             }
+            Plan::Script(command) => {
+                local.counters.borrow_mut().others += 1;
+                let ScriptCommand::Call(callee) = command else {
+                    return Some(Next::Catalog(command, argv.from(0).collect()));
+                };
+                gathered.calls.get_or_insert_default().push(
+                    spec,
+                    callee,
+                    argv,
+                    client.holds_answer(),
+                );
+                return None;
+            }
             Plan::Refused(error) => {
                 reply.error(&error);
                 return answered(local, Some(spec), gathered);
@@ -675,6 +728,12 @@ fn said(argv: Argv<'_>) -> Vec<Vec<u8>> {
 }
 
 impl Gathered {
+    /// How many calls of scripts there are.
+    #[inline]
+    fn calls(&self) -> usize {
+        self.calls.as_ref().map_or(0, |calls| calls.len())
+    }
+
     /// Gathers a transaction.
     fn spread(&mut self, spread: Spread) {
         let Work { shares, script, .. } = &spread.work;
@@ -689,13 +748,7 @@ impl Gathered {
 
 /// Where the client's commands are asked.
 fn place<'a>(client: &Client, local: &'a Local) -> Placing<'a> {
-    Placing {
-        atlas: &local.setup.atlas,
-        hasher: local.setup.hasher,
-        table: client.table,
-        resp3: client.resp3,
-        key_bytes_max: local.setup.limits.key,
-    }
+    local.placing(client.table, client.resp3)
 }
 
 /// Ends a reply that the Session gave itself; `spec` if it is that of a command that was begun.

@@ -36,4 +36,6 @@ pub enum Refusal {
     /// The operations of a transaction go through, or answer with, too many bytes of values together:
     /// nothing was executed.
     TooMuch,
+    /// A script that has run for long holds the key.
+    Busy,
 }

@@ -8,6 +8,7 @@ mod asker;
 mod backup;
 #[cfg(test)]
 mod fake;
+mod functions;
 mod image;
 mod manifest;
 mod recover;

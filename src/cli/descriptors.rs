@@ -15,8 +15,8 @@ const PROCESS: usize = 24;
 /// The runtime of one thread.
 const THREAD: usize = 5;
 
-/// The threads of a node that serve no keys: those of its log and its snapshots.
-const DISK_THREADS: usize = 2;
+/// The threads of a node that serve no keys: those of its log, its snapshots and long scripts.
+const OTHER_THREADS: usize = 3;
 
 /// A node's listeners and their spare ones, the lock of its directory, the log's present segment
 /// twice and the next one, the snapshot being made, directories while they are read and synced.
@@ -82,7 +82,7 @@ struct Share {
 
 /// Each node's share of so many descriptors, or how many it takes at least.
 fn share(config: &Config, nodes: usize, allowed: usize) -> Result<Share, usize> {
-    let threads = config.arbiters + DISK_THREADS;
+    let threads = config.arbiters + OTHER_THREADS;
     let own = threads * THREAD + NODE + (config.nodes().len() - 1) * PEER + STRANGERS;
     let needed = PROCESS + nodes * (own + HTTP_MIN + CLIENTS_MIN);
     if allowed < needed {
@@ -118,7 +118,7 @@ mod tests {
     fn clients_get_what_is_left() {
         let mut config = Config::local(3, 7000).unwrap();
         config.arbiters = 2;
-        let own = 4 * THREAD + NODE + 2 * PEER + STRANGERS;
+        let own = 5 * THREAD + NODE + 2 * PEER + STRANGERS;
         let least = PROCESS + own + HTTP_MIN + CLIENTS_MIN;
         assert_eq!(share(&config, 1, least - 1), Err(least));
         assert_eq!(share(&config, 1, least), Ok(Share { clients: 8, http: 4 }));

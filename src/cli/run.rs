@@ -117,9 +117,9 @@ async fn launch(
     for handle in &handles {
         handle.spawn_fn(move || logging::set_node(id));
     }
-    let disks = [Arbiter::new(), Arbiter::new()];
-    let [log, archive] = [&disks[0], &disks[1]].map(Arbiter::handle);
-    for handle in [&log, &archive] {
+    let apart = [Arbiter::new(), Arbiter::new(), Arbiter::new()];
+    let [log, archive, runner] = apart.each_ref().map(Arbiter::handle);
+    for handle in [&log, &archive, &runner] {
         handle.spawn_fn(move || logging::set_node(id));
     }
     let birth = Birth {
@@ -133,7 +133,7 @@ async fn launch(
     let (tell_begun, begun) = oneshot::channel();
     let (stop, told_to_stop) = oneshot::channel();
     let (tell_stopped, stopped) = oneshot::channel();
-    let on = Arbiters::On { buckets: handles.clone(), log, archive };
+    let on = Arbiters::On { buckets: handles.clone(), log, archive, runner };
     let lost = || Error::Io("starting a node".into(), std::io::Error::other("its thread ended"));
     let Some(first) = handles.first() else { return Err(lost()) };
     first.spawn(async move {
@@ -153,7 +153,7 @@ async fn launch(
         let _ = tell_stopped.send(());
     });
     arbiters.extend(own);
-    arbiters.extend(disks);
+    arbiters.extend(apart);
     let formed = begun.await.map_err(|_| lost())??;
     Ok(Running { id, formed, stop, stopped })
 }

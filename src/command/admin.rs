@@ -1,4 +1,4 @@
-//! Commands for operators: a node's clock, its memory, its scripts, what its clients do.
+//! Commands for operators: a node's clock, its memory, what its clients do.
 
 use super::argv::{Argv, ArgvBuf};
 use super::client::{Client, Then};
@@ -7,7 +7,7 @@ use super::node_query::{NodeQuery, Question, Show};
 use super::reply::Reply;
 use super::spec::{
     ADMIN, ADMINISTRATION, CONNECTION, CommandGroup, Doc, FAST, Keys, LOADING, NO_KEYS, NOSCRIPT,
-    READONLY, Run, SCRIPTING, STALE, Spec, Split, WRITE, data,
+    READONLY, Run, STALE, Spec, Split, data,
 };
 use super::{Call, NOT_AN_INTEGER, SYNTAX};
 use crate::store::number::parse_int;
@@ -23,38 +23,18 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "debug", arity: -2, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(debug),
         doc: doc("1.0.0", "Tries things out: SLEEP holds the connection up, SET-ACTIVE-EXPIRE says whether expired keys are removed by themselves.",
             "SLEEP seconds | SET-ACTIVE-EXPIRE 0 | 1") },
-    Spec { name: "function", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: FUNCTION, bare: None },
-        doc: doc("7.0.0", "Holds the commands on functions, of which there are none.", "") },
     Spec { name: "lastsave", arity: 1, flags: LOADING | STALE | FAST | ADMINISTRATION, keys: NO_KEYS, run: Run::Session(lastsave),
         doc: doc("1.0.0", "Tells when the node started: nothing is saved.", "") },
     Spec { name: "memory", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: MEMORY, bare: None },
         doc: doc("4.0.0", "Holds the commands on memory.", "") },
     Spec { name: "monitor", arity: 1, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(monitor),
         doc: doc("1.0.0", "Shows what all clients of the node ask from now on.", "") },
-    Spec { name: "script", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: SCRIPT, bare: None },
-        doc: doc("2.6.0", "Holds the commands on scripts, of which there are none.", "") },
     Spec { name: "time", arity: 1, flags: LOADING | STALE | FAST, keys: NO_KEYS, run: Run::Session(time),
         doc: doc("2.6.0", "Tells the node's clock.", "") },
     Spec { name: "wait", arity: 3, flags: NOSCRIPT | CONNECTION, keys: NO_KEYS, run: Run::Session(wait),
         doc: doc("3.0.0", "Tells how many followers hold the writes acknowledged so far at least.", "numreplicas timeout") },
     Spec { name: "waitaof", arity: 4, flags: NOSCRIPT | CONNECTION, keys: NO_KEYS, run: Run::Session(wait_aof),
         doc: doc("7.2.0", "Tells on how many disks the writes acknowledged so far are at least: the leader's or another's, and more.", "numlocal numreplicas timeout") },
-];
-
-#[rustfmt::skip]
-const FUNCTION: &[Spec] = &[
-    Spec { name: "flush", arity: -2, flags: WRITE | NOSCRIPT | SCRIPTING, keys: NO_KEYS, run: Run::Session(flush),
-        doc: doc("7.0.0", "Forgets all functions: there are none.", "[ASYNC | SYNC]") },
-    Spec { name: "help", arity: 2, flags: LOADING | STALE | SCRIPTING, keys: NO_KEYS, run: Run::Session(function_help),
-        doc: doc("7.0.0", "Lists the subcommands.", "") },
-];
-
-#[rustfmt::skip]
-const SCRIPT: &[Spec] = &[
-    Spec { name: "flush", arity: -2, flags: NOSCRIPT | SCRIPTING, keys: NO_KEYS, run: Run::Session(flush),
-        doc: doc("2.6.0", "Forgets all scripts: there are none.", "[ASYNC | SYNC]") },
-    Spec { name: "help", arity: 2, flags: LOADING | STALE | SCRIPTING, keys: NO_KEYS, run: Run::Session(script_help),
-        doc: doc("5.0.0", "Lists the subcommands.", "") },
 ];
 
 #[rustfmt::skip]
@@ -138,32 +118,6 @@ fn wait_aof(_: &mut Client, facts: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>
 
 fn monitor(_: &Client, _: &Facts, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
     Some(NodeQuery::Monitor)
-}
-
-fn flush(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
-    let word = argv.get(2);
-    let known = word.eq_ignore_ascii_case(b"async") || word.eq_ignore_ascii_case(b"sync");
-    match argv.len() == 2 || argv.len() == 3 && known {
-        true => reply.ok(),
-        false if argv.name().eq_ignore_ascii_case(b"function") && argv.len() > 3 => {
-            super::wrong_subcommand("function", argv.get(1), reply);
-        }
-        false if argv.name().eq_ignore_ascii_case(b"function") => {
-            reply.error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option");
-        }
-        false => reply.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option"),
-    }
-    Then::Continue
-}
-
-fn function_help(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
-    super::help("FUNCTION", FUNCTION, reply);
-    Then::Continue
-}
-
-fn script_help(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
-    super::help("SCRIPT", SCRIPT, reply);
-    Then::Continue
 }
 
 /// The longest that `DEBUG SLEEP` sleeps, in seconds.

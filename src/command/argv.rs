@@ -66,6 +66,11 @@ impl<'a> Argv<'a> {
         Argv { bytes: self.bytes, spans: self.spans.get(first..).unwrap_or_default() }
     }
 
+    /// Some of the words as a request of their own.
+    pub fn part(&self, words: std::ops::Range<usize>) -> Argv<'a> {
+        Argv { bytes: self.bytes, spans: self.spans.get(words).unwrap_or_default() }
+    }
+
     /// Bytes of all words together.
     pub fn bytes(&self) -> usize {
         self.spans.iter().map(|span| (span.end - span.start) as usize).sum()

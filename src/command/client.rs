@@ -1,6 +1,8 @@
 //! What a connection is, apart from its socket.
 
 use super::argv::Argv;
+use super::facts::Facts;
+use super::reply::Reply;
 use super::spec::{self, Spec};
 use super::tracking::redirection;
 use crate::ids::{Millis, TableIndex};
@@ -90,6 +92,13 @@ impl Client {
             query_bytes: 0,
             query_free: 0,
             output_bytes: 0,
+        }
+    }
+
+    /// Becomes what a command will make of the connection, if it is about that.
+    pub fn foresee(&mut self, spec: &Spec, argv: Argv<'_>, facts: &Facts) {
+        if let Some(run) = spec.session() {
+            run(self, facts, argv, &mut Reply::new(&mut Vec::new(), false));
         }
     }
 

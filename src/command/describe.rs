@@ -58,6 +58,10 @@ const BY_OR_GET: &str = "For the optional BY/GET keyword. It is marked 'unknown'
                          names derive from the content of the key we sort";
 const STORE: &str = "For the optional STORE keyword. It is marked 'unknown' because the keyword can \
                      appear anywhere in the argument array";
+const WORST_WRITES: &str =
+    "We cannot tell how the keys will be used so we assume the worst, RW and UPDATE";
+const WORST_READS: &str =
+    "We cannot tell how the keys will be used so we assume the worst, RO and ACCESS";
 
 /// What a command does with its keys, run by run.
 fn key_specs(spec: &Spec) -> Vec<KeySpec> {
@@ -81,6 +85,10 @@ fn key_specs(spec: &Spec) -> Vec<KeySpec> {
         "blmpop" | "bzmpop" => vec![counted(TAKE, 2)],
         "xread" => vec![behind(READ, "STREAMS", 1, KeyRun::HalfOfAll)],
         "xreadgroup" => vec![behind(READ, "STREAMS", 4, KeyRun::HalfOfAll)],
+        "eval" | "fcall" => vec![KeySpec { note: WORST_WRITES, ..counted(CHANGE, 2) }],
+        "eval_ro" | "fcall_ro" => vec![KeySpec { note: WORST_READS, ..counted(READ, 2) }],
+        "evalsha" => vec![counted(CHANGE, 2)],
+        "evalsha_ro" => vec![counted(READ, 2)],
         _ if spec.keys == NO_KEYS => Vec::new(),
         "zunionstore" | "zinterstore" | "zdiffstore" => {
             vec![at(REPLACE, 1, 1), counted(READ, 2)]
@@ -188,6 +196,8 @@ fn tips(full_name: &str) -> &'static [&'static str] {
         | "hvals" | "keys" | "sdiff" | "sinter" | "smembers" | "sunion" => UNORDERED,
         "config|set" | "latency|reset" | "slowlog|reset" => EACH_NODE_OK,
         "latency|doctor" | "latency|graph" | "latency|history" | "latency|latest" => EACH_NODE,
+        "function|list" => UNORDERED,
+        "function|stats" => VARYING,
         "slowlog|get" => &["request_policy:all_nodes", "nondeterministic_output"],
         "slowlog|len" => {
             &["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"]
@@ -386,14 +396,7 @@ fn keys_asked<'a>(
     argv: Argv<'a>,
     reply: &mut Reply<'_>,
 ) -> Option<Vec<(&'a [u8], &'static [&'static str])>> {
-    let resolved = spec::lookup(argv.name()).and_then(|spec| {
-        let mut subcommands = spec.subcommands().iter();
-        match spec.subcommands().is_empty() {
-            true => Some(spec),
-            false => subcommands.find(|s| s.name.as_bytes().eq_ignore_ascii_case(argv.get(1))),
-        }
-    });
-    match resolved {
+    match spec::find(argv) {
         None => reply.error("ERR Invalid command specified"),
         Some(spec) if key_specs(spec).is_empty() => {
             reply.error("ERR The command has no key arguments");
@@ -402,7 +405,7 @@ fn keys_asked<'a>(
             reply.error("ERR Invalid number of arguments specified for command");
         }
         Some(spec) => {
-            let keys = keys_of(spec, argv);
+            let keys = keys_of(spec, argv).or_else(|| spec.callee().map(|_| Vec::new()));
             if keys.is_none() {
                 reply.error("ERR Invalid arguments specified for command");
             }

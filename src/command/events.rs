@@ -157,6 +157,10 @@ pub(super) fn run_heard(
     call: &mut Call<'_>,
     run: impl FnOnce(&mut Call<'_>),
 ) {
+    if spec.flags & spec::SCRIPTING != 0 {
+        // An effect of a script is told of as the command that it is.
+        return run(call);
+    }
     if spec.access() == Access::Read {
         // Only what clients ask misses anything.
         let is_asked = spec.flags & READONLY != 0 && !spec.doc.syntax.is_empty();

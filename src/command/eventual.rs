@@ -172,7 +172,7 @@ fn check_quorum(call: &Call<'_>, at: usize, word: &[u8]) -> Result<(), &'static 
 
 /// Runs a command on an eventual table.
 pub(super) fn run(spec: &'static Spec, data: &Data, call: &mut Call<'_>, rule: SiblingRule) {
-    if (450..=458).contains(&data.code.0) {
+    if (450..=458).contains(&data.code.0) || spec.flags & super::spec::SCRIPTING != 0 {
         return (data.run)(call);
     }
     if rule != SiblingRule::Merged && run_plainly(spec, call) {

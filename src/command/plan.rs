@@ -14,6 +14,7 @@ use super::pubsub::PubSubCall;
 use super::rename;
 use super::reply::Reply;
 use super::scan::{self, Walk};
+use super::scripts::ScriptCommand;
 use super::sort;
 use super::spec::{BLOCKING, Data, Merge, NodeFn, Over, Run, SessionFn, Spec, Split};
 use super::streams::read::StreamsAsked;
@@ -51,6 +52,8 @@ pub enum Plan {
     Node(NodeFn),
     /// By the session, with the exchange of its arbiter.
     PubSub(PubSubCall),
+    /// By the session, which finds scripts and has them run.
+    Script(ScriptCommand),
     /// By one partition: the command as it is, its arguments as the operation's.
     One(OpHead),
     /// By several partitions at one moment: a transaction.
@@ -137,6 +140,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &Placing<'_>) -> Plan {
         return match (&spec.run, spec.session()) {
             (Run::Node(run), _) => Plan::Node(*run),
             (Run::PubSub(call), _) => Plan::PubSub(*call),
+            (Run::Script(command), _) => Plan::Script(*command),
             (_, Some(run)) => Plan::Session(run),
             (_, None) => Plan::Refused("ERR syntax error".into()),
         };

@@ -241,6 +241,13 @@ impl<'a> Reply<'a> {
         self.out.extend_from_slice(b"\r\n");
     }
 
+    /// Has a reply written that no client wants, and takes it back.
+    pub fn discard(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+        let begun = self.out.len();
+        write(self.out);
+        self.out.truncate(begun);
+    }
+
     /// Replies that are encoded already.
     #[inline]
     pub fn raw(&mut self, encoded: &[u8]) {

@@ -19,6 +19,7 @@ use crate::cluster::slots::Partitions;
 use crate::ids::{PartitionId, TableIndex};
 use crate::store::glob;
 use crate::store::number::parse_int;
+use crate::store::pulse;
 use crate::store::table::CURSOR_BITS;
 use crate::store::tables::KeyHasher;
 use hashbrown::HashTable;
@@ -32,7 +33,7 @@ const fn doc(
     Doc { group: CommandGroup::Generic, since, complexity, summary, syntax }
 }
 
-const KEYS: u16 = 54;
+pub(super) const KEYS: u16 = 54;
 const RANDOMKEY: u16 = 55;
 const SCAN: u16 = 56;
 
@@ -62,7 +63,7 @@ const COUNT_USUAL: usize = 10;
 
 /// A place in the scan of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct ScanCursor {
+pub(super) struct ScanCursor {
     /// The partition's number plus one; 0 before the first one is known.
     turn: u64,
     /// The place in its table.
@@ -89,7 +90,7 @@ impl ScanCursor {
         self.turn.checked_sub(1).map(|partition| PartitionId(partition as u16))
     }
 
-    fn encode(self) -> u64 {
+    pub(super) fn encode(self) -> u64 {
         self.turn << CURSOR_BITS | self.place
     }
 
@@ -260,6 +261,7 @@ fn keys(call: &mut Call<'_>) {
     let mut element = Reply::new(&mut elements, false);
     loop {
         place = call.tables.scan(call.table, place, usize::MAX, &mut |item| {
+            pulse::step();
             if glob::matches(pattern, item.key(), false) {
                 element.bulk(item.key());
                 found += 1;
@@ -431,7 +433,7 @@ impl Walk {
 }
 
 /// The parts of a reply to `SCAN`: cursor, number of keys, encoded keys.
-fn page(reply: &[u8]) -> Option<(ScanCursor, usize, &[u8])> {
+pub(super) fn page(reply: &[u8]) -> Option<(ScanCursor, usize, &[u8])> {
     let (cursor, rest) = bulk(reply.strip_prefix(b"*2\r\n")?)?;
     let rest = rest.strip_prefix(b"*")?;
     let end = memchr::memchr(b'\r', rest)?;
@@ -440,7 +442,7 @@ fn page(reply: &[u8]) -> Option<(ScanCursor, usize, &[u8])> {
 }
 
 /// An encoded string and what follows it.
-fn bulk(reply: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(super) fn bulk(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     let reply = reply.strip_prefix(b"$")?;
     let end = memchr::memchr(b'\r', reply)?;
     let length = usize::try_from(parse_int(&reply[..end])?).ok()?;

@@ -13,10 +13,11 @@ use super::facts::Facts;
 use super::node_query::NodeQuery;
 use super::pubsub::PubSubCall;
 use super::reply::Reply;
+use super::scripts::{Callee, ScriptCommand};
 use super::{
-    admin, bits, blocking, cluster, connection, dump, eventual, geo, hashes, hyperloglog, keys,
-    latency, lcs, lists, object, pubsub, rename, scan, server, sets, sort, sorted_sets, streams,
-    strings, transaction, waits,
+    admin, bits, blocking, catalog, cluster, connection, dump, effects, eventual, geo, hashes,
+    hyperloglog, keys, latency, lcs, lists, object, pubsub, rename, scan, scripts, server, sets,
+    sort, sorted_sets, streams, strings, transaction, waits,
 };
 use crate::batch::machine::{Answered, Scope};
 use crate::batch::{Args, OpCode};
@@ -26,7 +27,7 @@ use crate::store::tables::Access;
 use std::ops::Range;
 
 /// All rows, a slice a group.
-const GROUPS: [&[Spec]; 25] = [
+const GROUPS: [&[Spec]; 26] = [
     connection::COMMANDS,
     server::COMMANDS,
     admin::COMMANDS,
@@ -52,10 +53,18 @@ const GROUPS: [&[Spec]; 25] = [
     transaction::COMMANDS,
     blocking::COMMANDS,
     pubsub::COMMANDS,
+    scripts::COMMANDS,
 ];
 
 /// Operations that no client can name.
-const OPERATIONS: [&[Spec]; 3] = [waits::OPERATIONS, eventual::OPERATIONS, sorted_sets::OPERATIONS];
+const OPERATIONS: [&[Spec]; 6] = [
+    scripts::OPERATIONS,
+    effects::OPERATIONS,
+    catalog::OPERATIONS,
+    waits::OPERATIONS,
+    eventual::OPERATIONS,
+    sorted_sets::OPERATIONS,
+];
 
 /// A command's row.
 #[derive(Debug)]
@@ -145,9 +154,13 @@ pub const GOES_THROUGH: Flags = 1 << 21;
 pub const BLOCKING: Flags = 1 << 22;
 /// About messages and their subscribers.
 pub const PUBSUB: Flags = 1 << 23;
+/// Shown to monitors before it runs, as Redis has it.
+pub const SKIP_MONITOR: Flags = 1 << 24;
+/// May be given no keys at all.
+pub const NO_MANDATORY_KEYS: Flags = 1 << 25;
 
 /// The flags that `COMMAND` shows, in its order.
-const FLAG_NAMES: [(Flags, &str); 15] = [
+const FLAG_NAMES: [(Flags, &str); 17] = [
     (WRITE, "write"),
     (READONLY, "readonly"),
     (DENYOOM, "denyoom"),
@@ -157,9 +170,11 @@ const FLAG_NAMES: [(Flags, &str); 15] = [
     (BLOCKING, "blocking"),
     (LOADING, "loading"),
     (STALE, "stale"),
+    (SKIP_MONITOR, "skip_monitor"),
     (SKIP_SLOWLOG, "skip_slowlog"),
     (FAST, "fast"),
     (NO_AUTH, "no_auth"),
+    (NO_MANDATORY_KEYS, "no_mandatory_keys"),
     (ALLOW_BUSY, "allow_busy"),
     (NO_MULTI, "no_multi"),
     (MOVABLE_KEYS, "movablekeys"),
@@ -198,6 +213,8 @@ pub enum CommandGroup {
     Cluster,
     /// Messages.
     PubSub,
+    /// Scripts and functions.
+    Scripting,
 }
 
 impl CommandGroup {
@@ -226,6 +243,7 @@ impl CommandGroup {
             CommandGroup::Transactions => "transactions",
             CommandGroup::Cluster => "cluster",
             CommandGroup::PubSub => "pubsub",
+            CommandGroup::Scripting => "scripting",
         }
     }
 }
@@ -311,6 +329,8 @@ pub enum Run {
     Node(NodeFn),
     /// In the session, with the exchange of its arbiter.
     PubSub(PubSubCall),
+    /// In the session, which finds scripts and has them run.
+    Script(ScriptCommand),
     /// Its second word names the command proper.
     Container {
         /// The commands it holds.
@@ -551,7 +571,7 @@ impl Spec {
         match self.run {
             Run::Session(run) => Some(run),
             Run::Container { bare, .. } => bare,
-            Run::Data(_) | Run::Control(_) | Run::Node(_) | Run::PubSub(_) => None,
+            Run::Data(_) | Run::Control(_) | Run::Node(_) | Run::PubSub(_) | Run::Script(_) => None,
         }
     }
 
@@ -564,6 +584,20 @@ impl Spec {
     pub fn is_about_clients(&self) -> bool {
         lookup(b"client")
             .is_some_and(|client| client.subcommands().iter().any(|sub| std::ptr::eq(sub, self)))
+    }
+
+    /// What its first argument is, if it calls a script.
+    #[inline]
+    pub fn callee(&self) -> Option<Callee> {
+        match self.run {
+            Run::Script(ScriptCommand::Call(callee)) => Some(callee),
+            _ => None,
+        }
+    }
+
+    /// Whether it writes, or calls a script that may.
+    pub fn may_write(&self) -> bool {
+        self.flags & WRITE != 0 || self.callee().is_some() && self.flags & READONLY == 0
     }
 
     /// Whether it is `MULTI`.
@@ -596,7 +630,7 @@ impl Spec {
         let keyspace = group(CommandGroup::Generic) && !has(SORTS) || has(KEYSPACE);
         let all = [
             (keyspace, "@keyspace"),
-            (has(READONLY), "@read"),
+            (has(READONLY) && !has(SCRIPTING), "@read"),
             (has(WRITE), "@write"),
             (has(SORTS) || group(CommandGroup::Set), "@set"),
             (has(SORTS) || group(CommandGroup::SortedSet), "@sortedset"),
@@ -637,6 +671,16 @@ pub fn lookup(name: &[u8]) -> Option<&'static Spec> {
         }
         place = (place + 1) % PLACES;
     }
+}
+
+/// The command or subcommand that a request names.
+#[inline]
+pub fn find(argv: Argv<'_>) -> Option<&'static Spec> {
+    let spec = lookup(argv.name())?;
+    if spec.subcommands().is_empty() || argv.len() == 1 {
+        return Some(spec);
+    }
+    spec.subcommands().iter().find(|sub| sub.name.as_bytes().eq_ignore_ascii_case(argv.get(1)))
 }
 
 /// The command on data with this code.

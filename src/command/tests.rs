@@ -81,6 +81,7 @@ impl Cluster {
                     write!(way, ", then {then:?}").unwrap();
                 }
             }
+            Plan::Script(call) => way.push_str(&format!("scripts, {call:?}")),
             Plan::PubSub(call) => way.push_str(&format!("messages, {call:?}")),
             Plan::Node(run) => {
                 way.push_str("node");

@@ -170,6 +170,11 @@ pub fn visit_keys_read(
     table: crate::ids::TableIndex,
     visit: &mut dyn FnMut(&[u8]),
 ) {
+    if let Some(callee) = spec.callee() {
+        // A script may read all that it declares.
+        let keys = callee.keys(argv.get(2), argv.len() - 3).unwrap_or(0);
+        return argv.from(3).take(keys).for_each(visit);
+    }
     let Some(data) = spec.data().filter(|_| spec.flags & spec::READONLY != 0) else { return };
     if data.reach.is_none() {
         return spec.keys.positions(argv.len()).for_each(|at| visit(argv.get(at)));

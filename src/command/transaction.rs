@@ -144,7 +144,7 @@ impl Watching {
     }
 
     /// What each partition compares when the transaction is executed.
-    fn watched(&self) -> impl Iterator<Item = (PartitionId, Watched)> {
+    pub fn watched(&self) -> impl Iterator<Item = (PartitionId, Watched)> {
         self.keys.iter().map(|((table, key), (partition, version))| {
             (*partition, Watched { table: *table, key: key.clone(), version: *version })
         })
@@ -255,7 +255,17 @@ impl Queue {
 
     /// Whether any of its commands writes.
     pub fn writes(&self) -> bool {
-        self.commands.iter().any(|(spec, _)| spec.access() == Access::Write)
+        self.commands.iter().any(|(spec, _)| spec.may_write())
+    }
+
+    /// Whether it is to be executed, and calls a script. Then [`Queue::plan`] is not for it.
+    pub fn calls_scripts(&self) -> bool {
+        !self.broken && self.commands.iter().any(|(spec, _)| spec.callee().is_some())
+    }
+
+    /// Its commands, in order.
+    pub fn into_commands(self) -> Vec<(&'static Spec, ArgvBuf)> {
+        self.commands
     }
 
     /// Visits the keys that its commands only read.
@@ -293,9 +303,7 @@ impl Queue {
         let mut draft = ExecDraft::default();
         for (spec, argv_buf) in self.commands {
             let place = Placing { table: client.table, resp3: client.resp3, ..*place };
-            if let Some(run) = spec.session() {
-                run(&mut client, facts, argv_buf.argv(), &mut Reply::new(&mut Vec::new(), false));
-            }
+            client.foresee(spec, argv_buf.argv(), facts);
             draft.add(spec, argv_buf, &place);
         }
         draft.finish(watching, place.atlas)
@@ -431,6 +439,7 @@ impl ExecDraft {
             Plan::Session(_)
             | Plan::Node(_)
             | Plan::PubSub(_)
+            | Plan::Script(_)
             | Plan::Walk(_)
             | Plan::Refused(_) => Drafted::Later(spec, argv_buf),
         }

@@ -44,6 +44,10 @@ pub struct Limits {
     /// How long a request waits for a partition that has no leader: 5 s; with 0 it is refused at
     /// once.
     pub failover_wait: Duration,
+    /// Bytes of Lua's memory that a script may take: 256 MiB.
+    pub script_memory: usize,
+    /// For how long a script may run before it is stopped without effect: 30 s.
+    pub script_time: Duration,
 }
 
 impl Default for Limits {
@@ -67,6 +71,8 @@ impl Default for Limits {
             unread: Duration::from_secs(300),
             lock_wait: Duration::from_secs(5),
             failover_wait: Duration::from_secs(5),
+            script_memory: 256 << 20,
+            script_time: Duration::from_secs(30),
         }
     }
 }

@@ -10,7 +10,7 @@
 //! order of ids, round the ring.
 
 use super::Config;
-use super::table::{Class, Mode, Table};
+use super::table::{Class, Durability, Mode, Table};
 use crate::ids::{NodeId, PartitionId, TableIndex};
 
 /// The storage classes in use.
@@ -114,6 +114,16 @@ impl Config {
         };
         let replicas = usize::from(self.class_of(partition).replicas);
         (leader..leader + replicas).map(|node| self.nodes[node % nodes].id).collect()
+    }
+
+    /// The partition that has the scripts and functions: the first one of the first strong class with a log
+    /// and the most replicas. None of that can be changed over existing data.
+    pub fn catalog(&self) -> PartitionId {
+        let strength = |id: &PartitionId| {
+            let class = self.class_of(*id);
+            (!class.is_eventual(), class.durability != Durability::None, class.replicas)
+        };
+        (0..self.groups()).rev().map(PartitionId).max_by_key(strength).unwrap_or(PartitionId(0))
     }
 
     /// The other copies of a partition of eventual tables.

@@ -383,6 +383,8 @@ fn limits(field: Field<'_>) -> Result<Limits, Fault> {
         "unread",
         "lock_wait",
         "failover_wait",
+        "script_memory",
+        "script_time",
     ])?;
     let mut limits = Limits::default();
     // The protocol's own bounds: a length on the wire has 32 bits at most.
@@ -442,6 +444,13 @@ fn limits(field: Field<'_>) -> Result<Limits, Fault> {
     if let Some(field) = section.get("backup") {
         // The pieces of all partitions must fit by far.
         limits.backup = field.bytes(16 << 20..=1 << 40)?;
+    }
+    if let Some(field) = section.get("script_memory") {
+        limits.script_memory = field.bytes(1 << 20..=512 << 20)?;
+    }
+    if let Some(field) = section.get("script_time") {
+        limits.script_time =
+            field.duration(Duration::from_millis(100)..=Duration::from_secs(3600))?;
     }
     if let Some(field) = section.get("lock_wait") {
         limits.lock_wait = field.duration(Duration::from_millis(1)..=Duration::from_secs(3600))?;

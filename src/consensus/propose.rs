@@ -2,13 +2,18 @@
 
 use super::members;
 use super::rules::{GroupRule, kept};
-use super::{Group, MESSAGE_BYTES_MAX, MemberChange, Position};
+use super::{Group, MESSAGE_BYTES_MAX, MemberChange, Position, ReplicaId};
+use crate::ids::NodeId;
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType};
+use raft::{ProgressState, StateRole};
 
 /// The longest proposal: with its message around it, it still fits.
 pub const PROPOSAL_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2;
+
+/// A follower that lacks no more entries than these is about to have them.
+const KEEPS_UP_ENTRIES: u64 = 32;
 
 impl Group {
     /// Appends `data` as one entry and says where, if this replica leads and serves. If it does not,
@@ -19,6 +24,24 @@ impl Group {
             return None;
         }
         self.append(Entry { data, ..Entry::default() })
+    }
+
+    /// Tells the replica on a node what is committed, now and not with the next entry. False if the node
+    /// has none that keeps up.
+    pub fn tell_commit(&mut self, node: NodeId) -> bool {
+        let raft = &mut self.raw.raft;
+        let committed = raft.raft_log.committed;
+        let mut replicas = raft.prs().iter().filter(|(id, _)| ReplicaId(**id).node() == node);
+        let (Some((&id, known)), None) = (replicas.next(), replicas.next()) else { return false };
+        let keeps_up = raft.state == StateRole::Leader
+            && known.state == ProgressState::Replicate
+            && known.matched + KEEPS_UP_ENTRIES >= committed;
+        let knows = known.committed_index >= committed;
+        drop(replicas);
+        if keeps_up && !knows {
+            raft.send_append(id);
+        }
+        keeps_up
     }
 
     /// Proposes a change of members, as a serving leader with no other change under way. A leader

@@ -236,7 +236,12 @@ impl Extent<'_> {
 
     fn message_to_partition(&self, message: &ToPartition) -> Result<(), String> {
         let txn = match message {
-            ToPartition::Lock(lock) => {
+            ToPartition::Refer(referral) => {
+                Extent::time(referral.time)?;
+                referral.lock.txn
+            }
+            ToPartition::Busy { txn } => *txn,
+            ToPartition::Lock(lock) | ToPartition::Extend(lock, _) => {
                 self.node(lock.age.node)?;
                 Extent::time(lock.age.time)?;
                 lock.txn
@@ -287,6 +292,7 @@ impl Extent<'_> {
             | ToCoordinator::Confirmed { partition, .. }
             | ToCoordinator::Inquire { asker: partition, .. } => self.partition(*partition),
             ToCoordinator::Changed { .. }
+            | ToCoordinator::Busy { .. }
             | ToCoordinator::Full { .. }
             | ToCoordinator::Lengthy { .. }
             | ToCoordinator::Decided { .. }

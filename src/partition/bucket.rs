@@ -9,6 +9,7 @@
 //! turn: whatever arrived together is proposed together, logged together and sent together.
 
 pub mod copies;
+mod in_place;
 mod leadership;
 mod nodes;
 mod parking;
@@ -16,6 +17,7 @@ pub mod quorum;
 
 use copies::Copies;
 
+pub use self::in_place::InPlace;
 pub use self::leadership::DRIFT_AFTER_MS;
 pub use self::parking::Parked;
 
@@ -472,6 +474,10 @@ impl<M: Machine> Bucket<M> {
                 out.effects
                     .push(PartitionEffect::Coordinator(txn.node, ToCoordinator::TooMuch { txn }));
                 return;
+            }
+            if let Some(txn) = partition.meets_busy(&message) {
+                let busy = ToCoordinator::Busy { txn };
+                return out.effects.push(PartitionEffect::Coordinator(txn.node, busy));
             }
             if self.room < usize::MAX && partition.is_led_here() {
                 match partition.needs_memory(&message, self.room, now) {

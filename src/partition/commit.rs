@@ -3,6 +3,7 @@
 
 mod outcomes;
 mod polls;
+mod showing;
 mod upkeep;
 mod votes;
 
@@ -48,7 +49,7 @@ impl<M: Machine> Partition<M> {
         neighbours: &Neighbours,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        if !self.is_led_here() {
+        if !self.is_led_here() && !matches!(message, ToPartition::Refer(_)) {
             return self.turn_away(&message, effects);
         }
         let begins = match &message {
@@ -62,6 +63,9 @@ impl<M: Machine> Partition<M> {
         }
         match message {
             ToPartition::Lock(lock) => self.on_lock(lock, ticket, now, effects),
+            ToPartition::Extend(lock, term) => self.on_extend((lock, term), ticket, now, effects),
+            ToPartition::Refer(referral) => self.referrals.push((*referral, now.mono)),
+            ToPartition::Busy { txn } => self.on_busy(txn),
             ToPartition::Prepare(prepare) => self.on_prepare(prepare, ticket, now, effects),
             ToPartition::Decide(decide) => self.on_decide(decide, now, effects),
             ToPartition::Confirm { txn, term } => self.on_confirm(txn, term, now, effects),
@@ -97,7 +101,9 @@ impl<M: Machine> Partition<M> {
     /// Answers what was meant for the leader. Participants and primaries ask again by themselves.
     fn turn_away(&self, message: &ToPartition, effects: &mut Vec<PartitionEffect>) {
         match message {
-            ToPartition::Lock(lock) => self.refuse(lock.txn, effects),
+            ToPartition::Lock(lock) | ToPartition::Extend(lock, _) => {
+                self.refuse(lock.txn, effects)
+            }
             ToPartition::Prepare(prepare) => self.refuse(prepare.txn, effects),
             ToPartition::Confirm { txn, .. }
             | ToPartition::Decide(Decide { txn, deciding: true, .. }) => {

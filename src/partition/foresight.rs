@@ -172,14 +172,7 @@ impl<M: Machine> Partition<M> {
     ///
     /// Nothing is noted, as with [`Partition::needs_memory`].
     pub fn asks_too_much(&self, message: &ToPartition) -> Option<TxnId> {
-        let (txn, share) = match message {
-            ToPartition::Lock(lock) => (lock.txn, &lock.share),
-            ToPartition::Prepare(prepare) => match &prepare.work {
-                Prepared::Share(share) => (prepare.txn, share),
-                Prepared::Images(_) | Prepared::Whole(..) => return None,
-            },
-            _ => return None,
-        };
+        let (txn, share) = message.share()?;
         let tables = self.replica.tables();
         let foreseen = foresee_effort::<M>(&share.batch, |table, key| {
             tables.value_bytes(table, tables.hasher().hash(key), key)

@@ -10,6 +10,7 @@
 //! The outcomes of transactions are *marks*. No client waits for them, so they ride at the head of
 //! whatever entry comes next, and get one of their own only when the partition is idle.
 
+use super::pending::{PendingWrites, Prospect};
 use super::snapshots::ToArchive;
 use super::{Partition, PartitionEffect, STALLED_AFTER_MS};
 use crate::batch::Part;
@@ -23,7 +24,9 @@ use crate::partition::bucket::Parked;
 use crate::partition::record::{EntryWriter, OutcomeMark};
 use crate::partition::replica::{Applied, AppliedAnswers, Mutation};
 use crate::rules::{Rule, kept};
+use crate::store::key_state::HeldValue;
 use crate::store::pulse;
+use crate::store::tables::KeyRef;
 use crate::txn::protocol::Decide;
 use std::collections::VecDeque;
 
@@ -169,6 +172,8 @@ pub struct Journal {
     confirmed: Option<Confirmation>,
     /// The batch that proposed last: its later reads have to come after what it proposed.
     batch: Option<Parked>,
+    /// What the proposed mutations do to keys, while scripts run here.
+    pending: Option<PendingWrites>,
 }
 
 impl std::fmt::Debug for Journal {
@@ -198,6 +203,7 @@ impl Journal {
             leads: false,
             confirmed: None,
             batch: None,
+            pending: None,
         }
     }
 
@@ -262,6 +268,30 @@ impl Journal {
             Mutation::Began(node, life) => self.writer.began(node, life),
         }
         self.completions.push(completion);
+    }
+
+    /// What a key will hold once all that is proposed is applied.
+    pub(super) fn prospect(&mut self, key: KeyRef<'_>) -> Prospect<'_> {
+        let pending = self.pending.get_or_insert_with(|| PendingWrites::new(self.proposed));
+        pending.prospect(key, self.settled)
+    }
+
+    /// Notes what the mutations that were proposed last leave in a key.
+    pub(super) fn foresee(&mut self, key: KeyRef<'_>, held: Option<HeldValue>) {
+        if let Some(pending) = &mut self.pending {
+            pending.know(key, held, self.proposed);
+        }
+    }
+
+    /// Where the keys of other mutations are noted, if they are; and how many were proposed.
+    #[inline]
+    pub(super) fn pending(&mut self) -> Option<(&mut PendingWrites, u64)> {
+        Some((self.pending.as_mut()?, self.proposed))
+    }
+
+    /// Regular upkeep of that.
+    pub(super) fn tend_pending(&mut self) {
+        self.pending.take_if(|pending| !pending.tick(self.settled));
     }
 
     /// Takes an outcome for the head of the next entry.
@@ -375,6 +405,8 @@ impl Journal {
             }
             None => {
                 self.marks.append(&mut marks);
+                // What was foreseen of them will not come true.
+                self.pending = None;
                 completions
             }
         }
@@ -410,6 +442,7 @@ impl<M: Machine> Partition<M> {
             while unlocked.pop_front_if(|(proposed, _)| proposed <= settled).is_some() {}
         }
         self.run_deferred(now, effects);
+        self.serve_referrals(now, effects);
         result
     }
 
@@ -595,6 +628,7 @@ impl<M: Machine> Partition<M> {
             }
             (journal.proposed, journal.settled) = (0, 0);
             journal.confirmed = None;
+            journal.pending = None;
             turn.office = Some(true);
             turn.leader = Some((self.node, term));
             self.take_office(term, now);

@@ -400,6 +400,9 @@ fn effect(effect: &PartitionEffect) -> String {
             format!("to node {node}: {}", to_coordinator(message))
         }
         PartitionEffect::Partition(id, message) => format!("to p{id}: {}", to_partition(message)),
+        PartitionEffect::Replica(node, id, message) => {
+            format!("to p{id} on node {node}: {}", to_partition(message))
+        }
         PartitionEffect::Locks(message) => format!("to the lock manager: {}", to_locks(message)),
         PartitionEffect::Wake(waiter) => {
             format!("to client {} of node {}: it may come", waiter.client, waiter.node)
@@ -426,6 +429,7 @@ fn to_coordinator(message: &ToCoordinator) -> String {
         ToCoordinator::Changed { txn } => format!("{} has lost a watched key", name(*txn)),
         ToCoordinator::Full { txn } => format!("{} needs memory that there is not", name(*txn)),
         ToCoordinator::TooMuch { txn } => format!("{} asks for too much", name(*txn)),
+        ToCoordinator::Busy { txn } => format!("{} meets a busy script", name(*txn)),
         ToCoordinator::Lengthy { txn } => format!("{} may have long replies", name(*txn)),
         ToCoordinator::Pending { txn, .. } => format!("the poll of {} has arrived", name(*txn)),
         ToCoordinator::Decided { txn, verdict } => {
@@ -472,6 +476,9 @@ fn to_partition(message: &ToPartition) -> String {
         }
         ToPartition::Applied { txns, from } => format!("p{from} has applied {}", names(txns)),
         ToPartition::Lock(lock) => format!("lock {}", name(lock.txn)),
+        ToPartition::Extend(lock, _) => format!("lock more for {}", name(lock.txn)),
+        ToPartition::Refer(referral) => format!("show the keys of {}", name(referral.lock.txn)),
+        ToPartition::Busy { txn } => format!("{} is busy", name(*txn)),
         ToPartition::Prepare(prepare) => format!("prepare {}", name(prepare.txn)),
         ToPartition::Confirm { txn, .. } => format!("confirm {}", name(*txn)),
         ToPartition::CoordinatorKnows { txn, knowledge } => {

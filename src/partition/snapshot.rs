@@ -17,7 +17,7 @@
 //! block begins.
 
 use crate::batch::machine::Machine;
-use crate::ids::{Millis, PartitionId, TABLES};
+use crate::ids::{Millis, PartitionId, STORED_TABLES};
 use crate::partition::replica::Replica;
 use crate::store::pages::{
     self, BLOCK_BYTES, BLOCK_BYTES_MAX, BlockKind, Damaged, ITEM_BYTES, PagedItem, PagesReader,
@@ -38,7 +38,7 @@ pub struct SnapshotHead {
     /// The stamp of the latest mutation in it.
     pub stamp: Millis,
     /// How many items each table holds.
-    pub items: [u64; TABLES],
+    pub items: [u64; STORED_TABLES],
 }
 
 /// Begins a stream.
@@ -78,7 +78,7 @@ pub struct Restorer<M> {
     head: Option<SnapshotHead>,
     /// Values that come in pages.
     pages: PagesReader,
-    restored: [u64; TABLES],
+    restored: [u64; STORED_TABLES],
     ended: bool,
     /// What was found wrong: nothing after it is believed.
     damaged: Option<Damaged>,
@@ -96,7 +96,7 @@ impl<M: Machine> Restorer<M> {
             replica: None,
             head: None,
             pages: PagesReader::of_version(false, hasher),
-            restored: [0; TABLES],
+            restored: [0; STORED_TABLES],
             ended: false,
             damaged: None,
         }
@@ -272,7 +272,7 @@ impl<M: Machine> Restorer<M> {
 /// Puts items into tables, and counts them.
 fn restore_into<'a>(
     tables: &'a mut Tables,
-    restored: &'a mut [u64; TABLES],
+    restored: &'a mut [u64; STORED_TABLES],
 ) -> impl FnMut(PagedItem<'_>) -> Result<(), String> + 'a {
     |item| {
         if !tables.restore(&item) {

@@ -2,14 +2,17 @@
 
 use super::lists::{
     APPEND, APPEND_ALONE, APPEND_AS_ONE, APPEND_IF_EVEN, APPEND_IN_TXN, APPEND_REST_IF_EVEN,
-    ASK_IF_EVEN, READ, READ_AND_APPEND, batch, key_name, key_word, read_and_append,
+    APPEND_STEPWISE, ASK_IF_EVEN, READ, READ_AND_APPEND, batch, key_name, key_word,
+    read_and_append,
 };
 use super::network::{Actor, Message};
 use super::pipelines::Asker;
 use super::world::{DATA, World, partition_of};
 use crate::batch::{Batch, OpCode, Replies};
-use crate::ids::{PartitionId, TableIndex};
+use crate::ids::{PartitionId, TableIndex, TxnId};
 use crate::store::tables::Access;
+use crate::store::value::ValueBuf;
+use crate::txn::coordinator::{NextStep, Showing};
 use crate::txn::protocol::{Claim, Ended, Granule, Mode, Share, Watched, Work};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,6 +39,9 @@ pub(super) struct Request {
     pub(super) is_given_up: bool,
     /// What it saw of each key.
     pub(super) seen: BTreeMap<usize, Vec<u32>>,
+    /// What an attempt of it was shown of each key.
+    shown: BTreeMap<usize, Vec<u32>>,
+    attempt: Option<TxnId>,
     /// Which node was asked.
     pub(super) node: usize,
     /// How often it asked a node that did not lead.
@@ -60,15 +66,47 @@ impl Request {
             outcome: Outcome::Open,
             is_given_up: false,
             seen: BTreeMap::new(),
+            shown: BTreeMap::new(),
+            attempt: None,
             node,
             turned_away: 0,
         }
     }
+
+    /// What an [`APPEND_STEPWISE`] does next.
+    pub(super) fn on_shown(&mut self, txn: TxnId, shown: Vec<Showing>) -> NextStep {
+        if self.attempt.replace(txn) != Some(txn) {
+            self.shown.clear();
+        }
+        for image in shown.into_iter().flat_map(|showing| showing.images) {
+            let key = self.keys.iter().find(|key| key_name(**key) == image.key).unwrap();
+            let value = image.held.map(|held| held.value).unwrap_or_default();
+            let ValueBuf::Encoded(_, list) = value else { panic!("a list is a string") };
+            let tags = list.as_chunks().0.iter().map(|tag| u32::from_le_bytes(*tag));
+            self.shown.insert(*key, tags.collect());
+        }
+        if let Some(key) = self.keys.iter().find(|key| !self.shown.contains_key(key)) {
+            return NextStep::Extend([share_of_key(*key)].into());
+        }
+        let shares = work_of(&self.keys, APPEND, self.tag, &[]).shares;
+        NextStep::Commit(shares.into_iter().map(|(id, share)| (id, share.batch)).collect())
+    }
+}
+
+fn share_of_key(key: usize) -> (PartitionId, Share) {
+    let granule = Granule::Key(TableIndex::default(), key_name(key));
+    let claims = vec![Claim { granule, access: Access::Write }];
+    (partition_of(key), Share { claims, ..Share::default() })
 }
 
 /// A request on several partitions, as its Session asks for it.
 pub(super) fn work_of(keys: &[usize], code: OpCode, tag: u32, watched: &[(usize, u64)]) -> Work {
     let mode = match code {
+        APPEND_STEPWISE => {
+            let (mode, shares) =
+                (Mode::Interactive { may_refer: true }, vec![share_of_key(keys[0])]);
+            return Work { mode, shares, script: Batch::new(), is_one: false };
+        }
         READ => Mode::Read,
         APPEND | APPEND_ALONE | APPEND_IN_TXN | APPEND_AS_ONE | READ_AND_APPEND => Mode::Write,
         ASK_IF_EVEN => Mode::Ask,
@@ -127,7 +165,8 @@ impl World {
         let tag = self.requests.len() as u32;
         let partitions: BTreeSet<PartitionId> = keys.iter().map(|key| partition_of(*key)).collect();
         let request = tag as usize;
-        let alone = partitions.len() == 1 && !matches!(code, APPEND_IN_TXN | APPEND_AS_ONE);
+        let alone = partitions.len() == 1
+            && !matches!(code, APPEND_IN_TXN | APPEND_AS_ONE | APPEND_STEPWISE);
         self.requests.push(Request::begun(tag, keys.to_vec(), code, self.step, node));
         if alone {
             self.ask_alone(request, self.leader(node, partition_of(keys[0])));
@@ -184,6 +223,12 @@ impl World {
     /// A Coordinator says how a request ended.
     pub(super) fn on_ended(&mut self, request: usize, ended: Ended) {
         let outcome = match ended {
+            Ended::Done(_) if self.requests[request].code == APPEND_STEPWISE => {
+                let Request { seen, shown, tag, .. } = &mut self.requests[request];
+                *seen = std::mem::take(shown);
+                seen.values_mut().for_each(|list| list.push(*tag));
+                Outcome::Done
+            }
             Ended::Done(replies) => {
                 let bytes: Vec<u8> = replies.iter().flat_map(|one| one.bytes.clone()).collect();
                 self.saw(request, &bytes);

@@ -37,6 +37,8 @@ pub(super) const ASK_IF_EVEN: OpCode = OpCode(8);
 pub(super) const APPEND_IN_TXN: OpCode = OpCode(9);
 /// The same, as the parts of one operation: it ends by a decision.
 pub(super) const APPEND_AS_ONE: OpCode = OpCode(10);
+/// Appends as a script does: it locks one key after the other, and answers by what it was shown of them.
+pub(super) const APPEND_STEPWISE: OpCode = OpCode(11);
 
 /// The reply of an operation that was not carried out. None of these says so by itself.
 pub const FAILED: &[u8] = b"failed";

@@ -1,7 +1,7 @@
 //! Each rule of the protocol, broken: a mutant, which has to be caught.
 
 use super::schedule::hunt;
-use super::scripted::voting;
+use super::scripted::{interactive, voting};
 use super::world::Kind;
 use super::{copies, scripted, steps};
 use crate::consensus::rules::GroupRule;
@@ -48,6 +48,9 @@ fn caught_by(rule: Rule) -> CaughtBy {
         Rule::FloorClosesAttempts => {
             Scripted(voting::a_prepare_comes_when_its_refusal_is_forgotten)
         }
+        Rule::ExtensionsNeedTheirLocks => Scripted(interactive::locks_are_lost_before_they_grow),
+        Rule::ReferralsWaitForTheLog => Scripted(interactive::a_replica_lags_behind_its_referral),
+        Rule::ReferralsCarryCommits => Scripted(interactive::a_referral_follows_a_commit_at_once),
         Rule::TurnedAwayInOrder => Scripted(scripted::a_pipeline_waits_through_a_vain_transfer),
         Rule::LivesAreCounted => Scripted(scripted::a_coordinator_comes_back_an_hour_behind),
         Rule::UnloggedLocksGoWithCoordinator => Struck(steps::GATHERED),

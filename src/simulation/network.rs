@@ -8,7 +8,8 @@ use super::pipelines::{Asker, Exchange};
 use super::world::{NODES, PARTITIONS, World, node_id};
 use crate::batch::{Batch, Replies};
 use crate::ids::Term;
-use crate::ids::{Incarnation, NodeId, PartitionId};
+use crate::ids::{Incarnation, NodeId, PartitionId, TxnId};
+use crate::txn::coordinator::NextStep;
 use crate::txn::protocol::{Ended, Ticket, ToCoordinator, ToLocks, ToPartition, Work};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
@@ -59,6 +60,7 @@ pub(super) enum Message {
     Landed(Exchange, Replies),
     Persisted(Vec<(PartitionId, u64)>),
     Begin(usize, Work),
+    Step(TxnId, NextStep),
     Replied(usize, Replies),
     Ended(usize, Ended),
     /// To be passed on.

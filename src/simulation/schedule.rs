@@ -4,7 +4,7 @@ use super::clients::Outcome;
 use super::disk::sync_ms;
 use super::lists::{
     APPEND, APPEND_ALONE, APPEND_AS_ONE, APPEND_IF_EVEN, APPEND_IN_TXN, APPEND_REST_IF_EVEN,
-    ASK_IF_EVEN, READ, READ_AND_APPEND,
+    APPEND_STEPWISE, ASK_IF_EVEN, READ, READ_AND_APPEND,
 };
 use super::network::{Actor, to_clients};
 use super::world::{DATA, KEYS, Kind, NODES, PARTITIONS, World, partition_of};
@@ -213,6 +213,7 @@ impl World {
         let code = match codes[self.rng.roll(codes.len())] {
             READ_AND_APPEND if alone => READ,
             APPEND_REST_IF_EVEN if keys.len() == 1 => READ,
+            APPEND if self.clock_rng.one_in(4) => APPEND_STEPWISE,
             APPEND if !alone && self.clock_rng.one_in(4) => APPEND_ALONE,
             APPEND if self.clock_rng.one_in(6) => APPEND_AS_ONE,
             APPEND if alone && self.clock_rng.one_in(2) => APPEND_IN_TXN,

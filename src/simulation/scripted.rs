@@ -4,6 +4,7 @@
 //! They run as [`steps`](super::steps) does, round by round, with some links slower than others:
 //! what is *held* between two actors is delivered once it is *let go*.
 
+pub(super) mod interactive;
 pub(super) mod voting;
 
 use super::clients::Outcome;

@@ -12,7 +12,9 @@
 //! participants have asked their primary, which they do [`RESOLVE_AFTER_MS`] later.
 
 use super::clients::Outcome;
-use super::lists::{APPEND, APPEND_AS_ONE, APPEND_IN_TXN, APPEND_REST_IF_EVEN, READ, WATCH, batch};
+use super::lists::{
+    APPEND, APPEND_AS_ONE, APPEND_IN_TXN, APPEND_REST_IF_EVEN, APPEND_STEPWISE, READ, WATCH, batch,
+};
 use super::network::Actor;
 use super::world::{DATA, Kind, NODES, World, partition_of};
 use crate::batch::OpCode;
@@ -563,4 +565,9 @@ fn the_rules_that_guard_against_strikes_are_missed() {
         let struck = broken(rule, || strike_everywhere(story));
         assert!(struck.is_err(), "nothing noticed the absence of {rule:?}");
     }
+}
+
+#[test]
+fn locks_that_grow_survive_every_blow() {
+    survives(Story { code: APPEND_STEPWISE, rival: Rival::Append, ..PLAIN });
 }

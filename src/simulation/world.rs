@@ -339,6 +339,10 @@ impl World {
                     let to = self.home(self.leader(node, id), id);
                     self.send(from, to, Message::Partition(id, message));
                 }
+                PartitionEffect::Replica(to, id, message) => {
+                    let to = self.home(usize::from(to.0) - 1, id);
+                    self.send(from, to, Message::Partition(id, message));
+                }
                 PartitionEffect::Locks(message) => {
                     self.send(from, Actor::Locks(node), Message::Locks(message));
                 }
@@ -383,6 +387,10 @@ impl World {
                     let to = self.home(self.leader(node, id), id);
                     self.send(from, to, Message::Partition(id, message));
                 }
+                coordinator::TxnEffect::Shown(ClientId(request), txn, shown) => {
+                    let step = self.requests[request as usize].on_shown(txn, shown);
+                    self.send(from, from, Message::Step(txn, step));
+                }
                 coordinator::TxnEffect::Reply(ClientId(request), ended) => {
                     let request = request as usize;
                     self.send(from, Actor::Client(request), Message::Ended(request, ended));
@@ -421,6 +429,11 @@ impl World {
                 let client = ClientId(request as u64);
                 let now = self.now(node);
                 self.coordinators[node].begin(client, work, now, &mut effects);
+                self.txn_effects(node, effects);
+            }
+            (Actor::Coordinator(node), Message::Step(txn, step)) => {
+                let (mut effects, now) = (Vec::new(), self.now(node));
+                self.coordinators[node].step(txn, step, now, &mut effects);
                 self.txn_effects(node, effects);
             }
             (Actor::Client(_), Message::Replied(request, replies)) => {

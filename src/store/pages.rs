@@ -324,7 +324,7 @@ impl PagesReader {
         mut put: impl FnMut(PagedItem<'_>) -> Result<(), String>,
     ) -> Result<(), String> {
         let (&table, mut rest) = content.split_first().ok_or("items of no table")?;
-        let table = TableIndex::try_from(table)?;
+        let table = stored_table(table)?;
         while !rest.is_empty() {
             let (head, behind) = ItemHead::read(rest, self.is_version_1)?;
             let cut = "an item without sense";
@@ -359,7 +359,7 @@ impl PagesReader {
         mut put: impl FnMut(PagedItem<'_>) -> Result<(), String>,
     ) -> Result<(), String> {
         let (&table, page) = content.split_first().ok_or("a page of no table")?;
-        let table = TableIndex::try_from(table)?;
+        let table = stored_table(table)?;
         let open = self.open.get_mut(&table).ok_or("a page of no item")?;
         if let Some(large) = &mut open.large {
             let (more, piece) = page.split_first().ok_or("a page without content")?;
@@ -399,6 +399,10 @@ const _: () = assert!(KEY_BYTES_MAX < 1 << 24, "a key's length takes three bytes
 /// Ends a stream of so many items.
 pub fn put_end(out: &mut Vec<u8>, items: u64) {
     put_value(out, BlockKind::End, &items);
+}
+
+fn stored_table(number: u8) -> Result<TableIndex, String> {
+    TableIndex::stored().nth(number.into()).ok_or_else(|| format!("no table {number}"))
 }
 
 /// Reads what a block of state holds.

@@ -1,6 +1,6 @@
 //! The tables of one partition: what its operations read and write.
 //!
-//! [`Tables`] adds two things to a [`Table`]: there are [`TABLES`] of them, each made when first
+//! [`Tables`] adds two things to a [`Table`]: there are [`STORED_TABLES`] of them, each made when first
 //! written to, and items *expire*.
 //!
 //! Time is an argument, and expiry is decided where it can be logged. An operation that writes
@@ -15,9 +15,10 @@
 
 mod backup;
 mod made;
+mod scratch;
 mod verification;
 
-use crate::ids::{Millis, TABLES, TableIndex};
+use crate::ids::{Millis, STORED_TABLES, TableIndex};
 use crate::store::collection::{Draft, Form, Thresholds, expect};
 use crate::store::eventual::copy::EventualCopy;
 use crate::store::eventual::record::SiblingRule;
@@ -126,7 +127,7 @@ pub enum Expires {
 
 /// The tables of one partition.
 pub struct Tables {
-    tables: [Option<Box<Table>>; TABLES],
+    tables: [Option<Box<Table>>; STORED_TABLES],
     hasher: KeyHasher,
     now: Millis,
     /// The second of `now`, as items note when they are used.
@@ -181,7 +182,7 @@ impl Tables {
     /// Empty tables.
     pub fn new(hasher: KeyHasher) -> Tables {
         Tables {
-            tables: [const { None }; TABLES],
+            tables: [const { None }; STORED_TABLES],
             hasher,
             now: Millis(0),
             second: 0,
@@ -229,7 +230,7 @@ impl Tables {
     /// How concurrent writes are shown, if the table is eventual.
     #[inline]
     pub fn rule(&self, table: TableIndex) -> Option<SiblingRule> {
-        self.eventual.as_ref().and_then(|copy| copy.rules[table.index()])
+        self.eventual.as_ref().and_then(|copy| *copy.rules.get(table.index())?)
     }
 
     /// Up to where collections are small from now on.
@@ -794,8 +795,10 @@ impl Tables {
 
     fn begin_copy(&mut self, purpose: Purpose) {
         self.abandon_copy(purpose);
-        for (index, table) in TableIndex::all().zip(&mut self.tables) {
-            if let Some(table) = table {
+        for (index, table) in TableIndex::stored().zip(&mut self.tables) {
+            // A backup has the functions by themselves.
+            let is_wanted = index != TableIndex::CATALOG || !matches!(purpose, Purpose::Backup);
+            if let Some(table) = table.as_mut().filter(|_| is_wanted) {
                 table.begin_copy(purpose, index);
             }
         }
@@ -951,11 +954,14 @@ impl Tables {
 
     /// The key's state as of [`Tables::begin`].
     pub fn image(&mut self, table: TableIndex, key: &[u8]) -> KeyState {
-        let hash = self.hasher.hash(key);
-        let held = self
-            .peek(table, hash, key)
-            .map(|item| HeldValue { value: item.value().into(), expires: item.expires() });
+        let held = self.copy(self.key(table, key));
         KeyState { table, key: key.to_vec(), held, events: Vec::new() }
+    }
+
+    /// A copy of what the key holds as of [`Tables::begin`].
+    pub fn copy(&mut self, key: KeyRef<'_>) -> Option<HeldValue> {
+        let item = self.peek(key.table, key.hash, key.name)?;
+        Some(HeldValue { value: item.value().into(), expires: item.expires() })
     }
 
     /// Gives the key the state of the image, whatever it was. It counts as changed, even by its own

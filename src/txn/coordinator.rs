@@ -18,8 +18,11 @@
 //! If it cannot learn what became of it, the client is told that the outcome is unknown.
 
 mod gather;
+mod interactive;
 mod reach;
 mod voting;
+
+pub use self::interactive::{NextStep, Showing};
 
 use crate::batch::Replies;
 use crate::batch::machine::{AnswerBytes, Effort, Machine};
@@ -71,6 +74,8 @@ pub enum TxnEffect {
     Partition(PartitionId, ToPartition),
     /// Tell the client how its request ended.
     Reply(ClientId, Ended),
+    /// Show the client of an interactive transaction what this attempt has locked last.
+    Shown(ClientId, TxnId, Vec<Showing>),
 }
 
 /// What the Coordinator counted since its start.
@@ -343,6 +348,9 @@ impl<M: Machine> Transactions<M> {
             ToCoordinator::Full { txn } => {
                 self.on_obstacle(txn, Ended::Refused(Refusal::Full), effects);
             }
+            ToCoordinator::Busy { txn } => {
+                self.on_obstacle(txn, Ended::Refused(Refusal::Busy), effects);
+            }
             ToCoordinator::TooMuch { txn } => {
                 self.on_obstacle(txn, Ended::Refused(Refusal::TooMuch), effects);
             }
@@ -376,6 +384,10 @@ impl<M: Machine> Transactions<M> {
         let sequences: Vec<u64> = self.active.keys().copied().collect();
         for sequence in sequences {
             let Some(txn) = self.active.get_mut(&sequence) else { continue };
+            if txn.is_shown() {
+                // It waits for no other one. Its client has a limit of its own.
+                txn.until = waited.saturating_add(self.wait_ms);
+            }
             let (id, primary) = (txn.id, txn.primary);
             match &mut txn.phase {
                 Phase::Deciding { since, .. } if *since + DECIDE_MAX_MS <= waited => {
@@ -560,6 +572,9 @@ impl<M: Machine> Transactions<M> {
         if !heard(waiting, partition) {
             return;
         }
+        if matches!(txn.work.mode, Mode::Interactive { .. }) {
+            return self.show(id, partition, grant, effects);
+        }
         let mut held = grant.images.iter().filter_map(|image| image.held.as_ref());
         if txn.answers.join(&grant.replies).is_err()
             || held.any(|held| txn.gathered.add(held.value.bytes()).is_err())
@@ -572,7 +587,9 @@ impl<M: Machine> Transactions<M> {
         }
         let grants = std::mem::take(grants);
         match txn.work.mode {
-            Mode::Read | Mode::Write => self.confirm(id, grants, None, effects),
+            Mode::Read | Mode::Write | Mode::Interactive { .. } => {
+                self.confirm(id, grants, None, effects)
+            }
             Mode::Gather => self.evaluate(id, grants, now, effects),
             Mode::Ask => self.conclude(id, grants, effects),
         }

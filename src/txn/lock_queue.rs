@@ -132,6 +132,7 @@ struct Holding {
 #[derive(Debug)]
 struct Granted {
     txn: TxnId,
+    /// In the order of their numbers.
     wants: Vec<Want>,
 }
 
@@ -337,18 +338,24 @@ impl Queues {
         if !queue.is_empty() {
             self.changed.push_back(number);
         }
-        self.holds_less(holder);
+        self.holds_less(number, holder);
     }
 
     /// What is left of a transaction's locks without this one.
-    fn holds_less(&mut self, holder: Holder) {
+    fn holds_less(&mut self, number: Number, holder: Holder) {
         let Some(holding) = self.holding.get_mut(&holder.txn) else { return };
         holding.granules -= 1;
         let written = holder.access == Access::Write;
         holding.written -= usize::from(written);
         let (none, unwritten) = (holding.granules == 0, written && holding.written == 0);
-        // The Bucket has heard of the grant, for it gives up what it was granted.
-        if let Some(ticket) = holding.ticket.take() {
+        // The Bucket has heard of the grant, for it gives up what it was granted. What the transaction held
+        // before it asked for more says nothing about that.
+        let is_of = |granted: &Granted| {
+            granted.wants.binary_search_by_key(&number.0, |want| want.number.0).is_ok()
+        };
+        if let Some(ticket) =
+            holding.ticket.take_if(|ticket| self.granted.get(ticket).is_none_or(is_of))
+        {
             self.granted.remove(&ticket);
         }
         if none {
@@ -386,7 +393,7 @@ impl Queues {
         let contended = std::mem::take(&mut self.granules[number.index()]);
         assert!(contended.queue.is_empty(), "a granule that a request waits for is contended");
         for holder in contended.holders {
-            self.holds_less(holder);
+            self.holds_less(number, holder);
         }
         if number != WHOLE {
             self.free.push(number);
@@ -521,7 +528,7 @@ impl Queues {
     }
 
     fn grant(&mut self, ticket: Ticket, partition: PartitionId, effects: &mut Vec<LockEffect>) {
-        let Some(waiter) = self.leave(ticket) else { return };
+        let Some(mut waiter) = self.leave(ticket) else { return };
         effects.push(LockEffect::Grant { partition, ticket });
         let Some(txn) = waiter.owner else {
             // It holds nothing beyond its own execution: those behind it may go on.
@@ -532,9 +539,12 @@ impl Queues {
             let holder = Holder { txn, age: waiter.place.age, access: want.access };
             self.hold(want.number, holder);
         }
-        if let Some(holding) = self.holding.get_mut(&txn) {
-            holding.ticket = Some(ticket);
+        if let Some(earlier) =
+            self.holding.get_mut(&txn).and_then(|held| held.ticket.replace(ticket))
+        {
+            self.granted.remove(&earlier);
         }
+        waiter.wants.sort_unstable_by_key(|want| want.number.0);
         self.granted.insert(ticket, Granted { txn, wants: waiter.wants });
     }
 

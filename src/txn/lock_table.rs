@@ -112,6 +112,17 @@ impl LockTable {
         self.lock(granule).is_some_and(|lock| lock.holders.iter().any(|held| held.txn == txn))
     }
 
+    /// Whether a claim would have to wait for this transaction.
+    pub fn is_in_the_way(&self, txn: TxnId, claim: &Claim) -> bool {
+        let conflicts =
+            |held: &Holder| held.txn == txn && held.access.max(claim.access) == Access::Write;
+        let is_held = |lock: &KeyLock| lock.holders.iter().any(conflicts);
+        match &claim.granule {
+            Granule::Whole => self.locks.values().any(is_held),
+            key => [key, &Granule::Whole].into_iter().filter_map(|one| self.lock(one)).any(is_held),
+        }
+    }
+
     /// Takes a transaction's lock away.
     pub fn release(&mut self, granule: &Granule, txn: TxnId) -> Released {
         let Some(lock) = self.lock_mut(granule) else { return Released::Quietly };

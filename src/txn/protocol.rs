@@ -76,6 +76,11 @@ pub enum Mode {
     /// It depends on little of what they hold: locks, asks questions, concludes at the Coordinator
     /// what each partition does, prepares that. The values stay where they are.
     Ask,
+    /// The client is shown what the locked keys hold, may lock more, and says what is written.
+    Interactive {
+        /// Whether a leader may have the replica on the Coordinator's node show the keys.
+        may_refer: bool,
+    },
 }
 
 /// A transaction as a Session asks for it.
@@ -112,6 +117,15 @@ pub enum Ended {
 pub enum ToPartition {
     /// Lock the share's keys, evaluate its reads, answer [`ToCoordinator::Granted`].
     Lock(Box<Lock>),
+    /// The same for a transaction that holds locks here, which this term has granted.
+    Extend(Box<Lock>, Term),
+    /// From the leader to the replica on the Coordinator's node: answer a lock in its name.
+    Refer(Box<Referral>),
+    /// From a Coordinator whose script has run for long: refuse what would wait for its keys.
+    Busy {
+        /// The transaction of the script.
+        txn: TxnId,
+    },
     /// Lock what is not locked yet, log the intent, answer [`ToCoordinator::Voted`]. It is sent once
     /// an attempt, to one node: if that node turns it down, it is in no log and never will be.
     Prepare(#[serde(with = "crate::txn::wire")] Box<Prepare>),
@@ -192,10 +206,24 @@ pub enum ToPartition {
 }
 
 impl ToPartition {
+    /// The share that it locks, and for which transaction.
+    pub fn share(&self) -> Option<(TxnId, &Share)> {
+        match self {
+            ToPartition::Lock(lock) | ToPartition::Extend(lock, _) => Some((lock.txn, &lock.share)),
+            ToPartition::Prepare(prepare) => match &prepare.work {
+                Prepared::Share(share) => Some((prepare.txn, share)),
+                Prepared::Images(_) | Prepared::Whole(..) => None,
+            },
+            _ => None,
+        }
+    }
+
     /// Whether the machine has all operations in it: what is logged must be known to every replica.
     pub fn is_known<M: Machine>(&self) -> bool {
         match self {
-            ToPartition::Lock(lock) => M::knows_all(lock.share.batch.heads()),
+            ToPartition::Lock(lock) | ToPartition::Extend(lock, _) => {
+                M::knows_all(lock.share.batch.heads())
+            }
             ToPartition::Prepare(prepare) => prepare.work.is_known::<M>(),
             _ => true,
         }
@@ -222,6 +250,9 @@ impl ToPartition {
                 | ToPartition::Resolve { .. }
                 | ToPartition::Applied { .. } => is_replicated(to),
                 ToPartition::Lock(_)
+                | ToPartition::Extend(..)
+                | ToPartition::Refer(_)
+                | ToPartition::Busy { .. }
                 | ToPartition::Prepare(_)
                 | ToPartition::Confirm { .. }
                 | ToPartition::Lost { .. }
@@ -271,6 +302,23 @@ pub struct Lock {
     pub share: Share,
     /// The Coordinator's transactions with smaller sequences have ended.
     pub done_below: u64,
+}
+
+/// A lock that its leader has granted, and whose keys another replica shows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Referral {
+    /// What was asked.
+    pub lock: Lock,
+    /// The replica has to have applied the log up to here.
+    pub index: u64,
+    /// And these intents, whose commit the log does not show yet.
+    pub committed: Vec<TxnId>,
+    /// The term the locks end with.
+    pub term: Term,
+    /// The partition's Lamport time.
+    pub time: u64,
+    /// The stamp as of which the keys are shown.
+    pub stamp: Millis,
 }
 
 /// Log a share's intent.
@@ -392,6 +440,11 @@ pub enum ToCoordinator {
     },
     /// A watched key has changed: the transaction is not to be executed.
     Changed {
+        /// Which.
+        txn: TxnId,
+    },
+    /// A script that has run for long holds one of its keys: the transaction is not to be executed.
+    Busy {
         /// Which.
         txn: TxnId,
     },

@@ -1,5 +1,5 @@
 //! Lists that grow by APPEND on all nodes, read together by MGET, and appended to and read in
-//! transactions: judged by the search for cycles.
+//! transactions and scripts: judged by the search for cycles.
 
 use crate::cycles::{List, Step, Txn, judge};
 use crate::dice::Dice;
@@ -8,6 +8,13 @@ use crate::recorder::{Outcome, has, outcome};
 use redis::Value;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
+
+/// Does steps, each a list and a value to append, or nothing for a read. A list that is not declared has its
+/// name among the arguments.
+const SCRIPT: &str = "local told = {} for at = 1, #ARGV, 2 do \
+    local list = KEYS[tonumber(ARGV[at]) or 0] or ARGV[at] \
+    if ARGV[at + 1] == '' then table.insert(told, redis.call('get', list)) \
+    else table.insert(told, redis.call('append', list, ARGV[at + 1])) end end return told";
 
 /// What the clients of one history share.
 pub struct Book<'a> {
@@ -18,6 +25,8 @@ pub struct Book<'a> {
     stop: AtomicBool,
     /// MULTI and EXEC are there.
     exec: bool,
+    /// Most transactions are scripts.
+    scripts: AtomicBool,
 }
 
 impl Book<'_> {
@@ -26,8 +35,15 @@ impl Book<'_> {
     }
 
     /// Asks for one transaction and writes it down unless it was refused.
-    fn ask(&self, client: &mut Client, mut steps: Vec<Step>) -> Option<Txn> {
-        let multi = steps.len() > 1 && steps.iter().any(|step| matches!(step, Step::Append(..)));
+    fn ask(
+        &self,
+        client: &mut Client,
+        mut steps: Vec<Step>,
+        script: Option<Vec<String>>,
+    ) -> Option<Txn> {
+        let multi = script.is_none()
+            && steps.len() > 1
+            && steps.iter().any(|step| matches!(step, Step::Append(..)));
         if multi {
             let lines = std::iter::once(vec!["MULTI".to_owned()])
                 .chain(steps.iter().map(|step| self.words(std::slice::from_ref(step))));
@@ -38,7 +54,11 @@ impl Book<'_> {
                 }
             }
         }
-        let words = if multi { vec!["EXEC".to_owned()] } else { self.words(&steps) };
+        let words = if multi {
+            vec!["EXEC".to_owned()]
+        } else {
+            script.unwrap_or_else(|| self.words(&steps))
+        };
         let called = self.now();
         let reply = client.ask(&words);
         let returned = self.now();
@@ -80,6 +100,28 @@ impl Book<'_> {
         }
     }
 
+    /// From now on most transactions are scripts.
+    pub fn use_scripts(&self) {
+        self.scripts.store(true, Ordering::Relaxed);
+    }
+
+    /// The steps as a script, which declares some of its lists.
+    fn script(&self, steps: &[Step], dice: &mut Dice) -> Vec<String> {
+        let (mut keys, mut args) = (Vec::new(), Vec::new());
+        for step in steps {
+            let (list, value) = match step {
+                Step::Append(list, value) => (&self.names[*list], format!("{value},")),
+                Step::Read(list, _) => (&self.names[*list], String::new()),
+            };
+            let is_declared = !dice.one_in(3);
+            keys.extend(is_declared.then(|| list.clone()));
+            args.extend([if is_declared { keys.len().to_string() } else { list.clone() }, value]);
+        }
+        let reads = steps.iter().all(|step| matches!(step, Step::Read(..)));
+        let name = if reads && dice.one_in(2) { "EVAL_RO" } else { "EVAL" };
+        [vec![name.to_owned(), SCRIPT.to_owned(), keys.len().to_string()], keys, args].concat()
+    }
+
     /// What the dice say next.
     fn steps(&self, dice: &mut Dice) -> Vec<Step> {
         let lists: Vec<List> = (0..self.names.len()).collect();
@@ -112,7 +154,9 @@ impl Book<'_> {
             }
             let Some(client) = &mut connection else { continue };
             let steps = self.steps(&mut dice);
-            let asked = self.ask(client, steps);
+            let is_script = self.scripts.load(Ordering::Relaxed) && !dice.one_in(4);
+            let script = is_script.then(|| self.script(&steps, &mut dice));
+            let asked = self.ask(client, steps, script);
             // After anything but an answer the connection may be gone or half in a transaction.
             if asked.as_ref().is_none_or(|txn| txn.returned.is_none()) {
                 connection = None;
@@ -158,6 +202,7 @@ pub fn judged(
         answered: AtomicU64::new(0),
         stop: AtomicBool::new(false),
         exec: has(cluster, "exec"),
+        scripts: AtomicBool::new(false),
     };
     let mut history = std::thread::scope(|scope| {
         let at_end = StopAtEnd(&book.stop);
@@ -175,7 +220,7 @@ pub fn judged(
     let mut client = cluster.connect(1);
     let last = eventually("all lists are read", PATIENCE, || {
         let steps = (0..names.len()).map(|list| Step::Read(list, Vec::new())).collect();
-        book.ask(&mut client, steps).filter(|txn| txn.returned.is_some())
+        book.ask(&mut client, steps, None).filter(|txn| txn.returned.is_some())
     });
     history.push(last);
     let unknown = history.iter().filter(|txn| txn.returned.is_none()).count();
@@ -190,6 +235,16 @@ fn growing_lists_show_no_cycle() {
     let mut cluster = Cluster::start();
     let names = cluster.keys_everywhere("list", 2);
     judged(&mut cluster, &names, |_, book| book.more(1_500));
+}
+
+/// Most of these run in place, ahead of the log.
+#[test]
+fn scripts_on_one_partition_show_no_cycle() {
+    let names = ["{one}a", "{one}b", "{one}c"].map(String::from);
+    judged(&mut Cluster::start(), &names, |_, book| {
+        book.use_scripts();
+        book.more(2_500);
+    });
 }
 
 #[test]

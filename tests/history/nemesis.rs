@@ -146,6 +146,24 @@ fn lists_show_no_cycle_whatever_happens() {
     cluster.wait_at_rest();
 }
 
+#[test]
+fn scripts_show_no_cycle_whatever_happens() {
+    let mut cluster = Cluster::start_networked();
+    let names = cluster.keys_everywhere("list", 2);
+    judged(&mut cluster, &names, |cluster, book| {
+        // Lists that are long are not sent to the node that runs the script.
+        book.more(3_000);
+        book.use_scripts();
+        let mut nemesis = Nemesis::new(15);
+        while nemesis.goes_on() {
+            nemesis.strike(cluster);
+        }
+        nemesis.rest_in_peace(cluster);
+        book.more(100);
+    });
+    cluster.wait_at_rest();
+}
+
 const ACCOUNTS: usize = 2;
 const START: i64 = 1_000;
 

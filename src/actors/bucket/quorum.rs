@@ -117,7 +117,7 @@ impl Bucket {
     /// Executes a batch.
     pub(super) fn execute(&mut self, batch: Batch, replies: Replies, asker: Asker) {
         let now = self.look();
-        match self.core.execute(batch, replies, now, &mut self.out) {
+        match self.run(batch, replies, now) {
             Executed::Done(batch, replies) => self.give(batch, replies, asker),
             Executed::Parked(parked) => self.park(parked, asker),
         }

@@ -1,7 +1,7 @@
 //! Pauses: which commands wait, until when, and which Sessions to wake then.
 
 use super::Local;
-use crate::command::spec::{Spec, WRITE};
+use crate::command::spec::Spec;
 use crate::command::transaction::Queue;
 use crate::ids::Millis;
 use std::cell::{Cell, RefCell};
@@ -64,8 +64,7 @@ impl Local {
     #[inline]
     pub fn holds(&self, spec: &Spec, queue: Option<&Queue>) -> bool {
         self.pauses.pause.get().is_some_and(|pause| {
-            let writes =
-                spec.flags & WRITE != 0 || spec.executes() && queue.is_some_and(Queue::writes);
+            let writes = spec.may_write() || spec.executes() && queue.is_some_and(Queue::writes);
             writes || !pause.writes_only
         })
     }

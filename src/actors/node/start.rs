@@ -13,18 +13,20 @@ use crate::actors::log::{self as disk, Log, Stop};
 use crate::actors::metrics::{self, Metrics};
 use crate::actors::peer::{self, Peer};
 use crate::actors::recovery::{self, Found, is_logged};
+use crate::actors::runner::{Runner, RunnerLink};
 use crate::batch::machine::Quorum;
 use crate::cluster::barrier::{Barrier, Hello, PROTOCOL_VERSION};
 use crate::cluster::link::Link;
 use crate::cluster::slots::{Atlas, Ring};
 use crate::cluster::topology::{Placement, Topology};
 use crate::command::Redis;
-use crate::config::{Class, Config, Conflict, Durability, Table};
+use crate::config::{Class, Config, Conflict, Durability, Limits, Table};
 use crate::error::{Error, Result};
 use crate::ids::{Incarnation, LastSeen, NodeId, PartitionId, TABLES};
 use crate::metrics::LogCounts;
 use crate::net::listen::TcpListener;
 use crate::partition::bucket as core;
+use crate::scripting::{Evaluator, ScriptLimits};
 use crate::storage::Directory;
 use crate::store::eventual::record::SiblingRule;
 use crate::store::tables::KeyHasher;
@@ -34,7 +36,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::sleep;
 
 /// How often a node that has no room to start looks for some, and after how many looks it says so
@@ -97,7 +99,7 @@ pub async fn start(
         return Err(Error::Config(format!("there is no node {id}; the file has nodes {known}")));
     };
     let (doors, mut past) = open_doors_and_disk(&config, &own, birth).await?;
-    let plan = Plan { setup: setup(&config, birth), config, own, id, arbiters, birth };
+    let plan = Plan { setup: setup(&config, birth, &arbiters), config, own, id, arbiters, birth };
 
     let topology = Arc::new(Topology::new(past.placement.clone()));
     let cores = plan.place(&mut past, &topology)?;
@@ -194,12 +196,28 @@ async fn open_once_there_is_room(
     Err(error)
 }
 
-/// What the node's arbiters are given.
-fn setup(config: &Config, birth: Birth) -> Setup {
+/// What the node's arbiters are given. The Runner starts here, for it needs no other actor.
+fn setup(config: &Config, birth: Birth, arbiters: &Arbiters) -> Setup {
+    let atlas = Atlas::new(Ring::new(config.partitions()), |table| config.class_of_table(table))
+        .with_eventual(config.classes().len(), |table| config.asked_for(table));
+    let hasher = KeyHasher::new(config.hash_seed());
+    let Limits { script_memory: memory, transaction: written, key, value, .. } = config.limits;
+    let scripts = ScriptLimits { memory, written, key, value };
+    let ((tell, running), places) = (watch::channel(None), atlas.clone());
+    let runner =
+        move |_: &mut Context<Runner>| Runner::new(Evaluator::new(places, hasher, scripts), tell);
+    let address = match arbiters {
+        Arbiters::On { runner: on, .. } => Runner::start_in_arbiter(on, runner),
+        Arbiters::Here => Runner::create(runner),
+    };
+    let partitions = (0..config.groups()).map(PartitionId);
     Setup {
-        atlas: Atlas::new(Ring::new(config.partitions()), |table| config.class_of_table(table))
-            .with_eventual(config.classes().len(), |table| config.asked_for(table)),
-        hasher: KeyHasher::new(config.hash_seed()),
+        atlas,
+        hasher,
+        logged: partitions.map(|id| is_logged(config.class_of(id).durability)).collect(),
+        catalog: config.catalog(),
+        scripts,
+        runner: RunnerLink { address, running },
         limits: config.limits,
         clock: birth.clock,
         begun: (birth.clock)(),

@@ -138,7 +138,7 @@ impl Gathered {
     /// All that is served together is there.
     #[inline]
     fn seal(&mut self, hasher: KeyHasher) {
-        let Gathered { flight, spreads } = self;
+        let Gathered { flight, spreads, .. } = self;
         flight.seal::<Redis>(hasher, |number, keys| {
             if let Some(spread) = &spreads[number] {
                 work_keys(&spread.work, hasher, keys);
@@ -330,7 +330,7 @@ impl Session {
         self.gathered.flight.end(number, reply);
     }
 
-    async fn write_collected(&mut self) -> io::Result<()> {
+    pub(super) async fn write_collected(&mut self) -> io::Result<()> {
         let out = std::mem::take(&mut self.out);
         self.write(&out).await?;
         self.out = out;

@@ -75,6 +75,15 @@ impl Session {
         self.outlet.send_messages();
     }
 
+    /// Before it publishes: an arbiter that has stood still asks which subscribers it has missed.
+    pub(super) async fn catch_up(&self) -> io::Result<()> {
+        if self.local.has_slept() {
+            self.hear(self.local.ask_for_news()).await?;
+            self.local.has_caught_up();
+        }
+        Ok(())
+    }
+
     /// Carries out a command about messages, once those before it are answered.
     pub(super) async fn serve_call(
         &mut self,
@@ -86,10 +95,7 @@ impl Session {
         let mut reply = Reply::new(out, resp3);
         match call {
             PubSubCall::Publish(kind) => {
-                if self.local.has_slept() {
-                    self.hear(self.local.ask_for_news()).await?;
-                    self.local.has_caught_up();
-                }
+                self.catch_up().await?;
                 publish(kind, argv, &self.state, &self.local, &mut reply);
             }
             PubSubCall::Tell(tell) => {

@@ -1,7 +1,7 @@
 //! `MULTI`, `EXEC` and `WATCH`, and what a transaction's end is to its client.
 
 use super::outcome::{stopping, unknown};
-use super::{Next, Session, State, node_query, place};
+use super::{Next, Session, State, catalog, node_query, place};
 use crate::actors::bucket::{Answer, Execute};
 use crate::actors::coordinator::{Begin, Start};
 use crate::actors::local::Local;
@@ -88,6 +88,9 @@ impl Session {
                 reply.error("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client");
             }
             Plan::PubSub(call) => return Box::pin(self.serve_call(call, argv, out)).await,
+            Plan::Script(command) => {
+                Box::pin(catalog::serve(&local, command, argv, &mut reply)).await
+            }
             Plan::Node(run) => {
                 let order = run(client, &local.facts(), argv, &mut reply);
                 if let Some(order) = order {
@@ -226,6 +229,9 @@ pub(super) fn control_transaction(
                 return None;
             };
             state.client.micros = local.micros(Instant::now());
+            if queue.calls_scripts() {
+                return Some(Next::ScriptedExec(queue));
+            }
             match queue.plan(&state.client, &local.facts(), &state.watching, &place) {
                 // What it watches is forgotten once it is executed.
                 Exec::Work(work, script) => return Some(Next::Exec(work, script)),

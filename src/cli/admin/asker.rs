@@ -54,8 +54,8 @@ impl Asker<'_> {
     ///
     /// # Errors
     /// When no node answers for too long: why not, as it was last seen.
-    pub(super) fn ask(&mut self, words: &[&str]) -> Result<Value, String> {
-        let request: Request = words.iter().map(|word| word.as_bytes().to_vec()).collect();
+    pub(super) fn ask(&mut self, words: &[impl AsRef<[u8]>]) -> Result<Value, String> {
+        let request: Request = words.iter().map(|word| word.as_ref().to_vec()).collect();
         loop {
             let answers = self.ask_once(std::slice::from_ref(&request));
             let why = match answers.map(|answers| answers.into_iter().next()) {

@@ -11,7 +11,7 @@
 use super::asker::{Asker, Request, passes};
 use super::image::{Found, inspect};
 use super::manifest::{Image, MANIFEST, Manifest, image_name};
-use super::{Cluster, said, show};
+use super::{Cluster, functions, said, show};
 use crate::cli::clock::wall_clock;
 use crate::cli::output;
 use crate::net::resp::Value;
@@ -61,12 +61,12 @@ pub(super) fn take(cluster: &Cluster, dir: &Path, patience: Duration) -> Result<
             }
             Err(Failure::Gone(why)) => break Err(format!("{why} ({moments} backups begun)")),
             Err(Failure::Final(why)) => break Err(why),
-            Ok(images) => break Ok(images),
+            Ok(copied) => break Ok(copied),
         }
     };
     release(&mut asker, &name);
-    let images = copied.inspect_err(|_| clear(dir))?;
-    let manifest = Manifest::new(&cluster.name, wall_clock().0, images);
+    let (images, functions) = copied.inspect_err(|_| clear(dir))?;
+    let manifest = Manifest { functions, ..Manifest::new(&cluster.name, wall_clock().0, images) };
     manifest.write(dir)?;
     let (keys, files, cluster) = (manifest.keys, manifest.images.len(), &cluster.name);
     show(&format!(
@@ -148,9 +148,17 @@ fn request(words: &[&str]) -> Request {
     words.iter().map(|word| word.as_bytes().to_vec()).collect()
 }
 
-/// Copies the cluster as of one moment.
-fn copy(asker: &mut Asker<'_>, name: &str, dir: &Path) -> Result<Vec<Image>, Failure> {
+/// Copies the cluster as of one moment: its keys and its functions.
+fn copy(
+    asker: &mut Asker<'_>,
+    name: &str,
+    dir: &Path,
+) -> Result<(Vec<Image>, Option<String>), Failure> {
+    let functions = functions::dump(asker)?;
     let mut pulls = begin(asker, name, dir)?;
+    if functions::dump(asker)? != functions {
+        return Err(Failure::Gone("the functions have changed at that moment".into()));
+    }
     let keys: u64 = pulls.iter().map(|pull| pull.keys).sum();
     output::tell(&format!("backing up {keys} keys of {} partitions", pulls.len()));
     let mut told = Instant::now();
@@ -167,7 +175,7 @@ fn copy(asker: &mut Asker<'_>, name: &str, dir: &Path) -> Result<Vec<Image>, Fai
             output::tell(&format!("{} MiB, {whole} of {all} partitions whole", bytes >> 20));
         }
     }
-    Ok(pulls.iter().map(Pull::finish).collect::<Result<_, _>>()?)
+    Ok((pulls.iter().map(Pull::finish).collect::<Result<_, _>>()?, functions))
 }
 
 /// Gives the copies up. Once: those that are not pulled are given up anyway.

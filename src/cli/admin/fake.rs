@@ -44,6 +44,13 @@ fn serve(stream: TcpStream, connection: usize, answer: Answer<'_>) -> io::Result
         if words[0] == STOP {
             return Ok(true);
         }
+        if words[0] == b"FUNCTION" {
+            let (mut reply, none) =
+                (Vec::new(), crate::command::dump::write_libraries(std::iter::empty()));
+            crate::command::reply::Reply::new(&mut reply, false).bulk(&none);
+            output.write_all(&reply)?;
+            continue;
+        }
         let Some(reply) = answer(connection, &words) else { return Ok(false) };
         output.write_all(&reply)?;
     }

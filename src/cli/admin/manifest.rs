@@ -37,6 +37,9 @@ pub(super) struct Manifest {
     pub bytes: u64,
     /// The images, by number.
     pub images: Vec<Image>,
+    /// The libraries of functions, as `FUNCTION DUMP` has them, in Base64.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub functions: Option<String>,
 }
 
 /// What an image holds.
@@ -73,7 +76,7 @@ impl Manifest {
     pub(super) fn new(cluster: &str, taken_at_ms: u64, images: Vec<Image>) -> Manifest {
         let keys = images.iter().map(|image| image.keys).sum();
         let bytes = images.iter().map(|image| image.bytes).sum();
-        Manifest { cluster: cluster.to_owned(), taken_at_ms, keys, bytes, images }
+        Manifest { cluster: cluster.to_owned(), taken_at_ms, keys, bytes, images, functions: None }
     }
 
     /// Writes it, so that it is there as a whole or not at all, whatever happens.
@@ -144,7 +147,7 @@ impl Manifest {
             }
         }
         let whole = Manifest::new(&self.cluster, self.taken_at_ms, self.images.clone());
-        match whole == *self {
+        match (whole.keys, whole.bytes) == (self.keys, self.bytes) {
             true => Ok(()),
             false => Err("its sums differ from its images".into()),
         }

@@ -9,7 +9,7 @@ use super::asker::{Asker, Request, passes};
 use super::image::{Found, ImageFile, inspect};
 use super::manifest::{Image, Manifest};
 use super::tables::{ClusterTables, TablesNeeded};
-use super::{Cluster, said, show, show_key};
+use super::{Cluster, functions, said, show, show_key};
 use crate::cli::output;
 use crate::command::dump;
 use crate::command::object::EMBEDDED_BYTES_MAX;
@@ -90,6 +90,9 @@ impl Verified<'_> {
         let mut asker = Asker::new(cluster, patience);
         let piece_bytes = piece_bytes(&mut asker)?;
         make_room(&mut asker, held)?;
+        if let Some(functions) = &self.manifest.functions {
+            functions::restore(&mut asker, functions)?;
+        }
         let mut writer = Writer::new(asker, tables, (done, *keys), piece_bytes);
         let put = images.iter().try_for_each(|image| {
             let mut reader = ImageFile::open(&self.dir.join(&image.file))?;

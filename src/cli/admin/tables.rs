@@ -52,7 +52,7 @@ pub(super) struct TablesNeeded([Option<(TableKind, Vec<u8>)>; TABLES]);
 impl TablesNeeded {
     /// Takes an item of the backup into account.
     pub(super) fn note(&mut self, item: &PagedItem<'_>) {
-        let needed = &mut self.0[item.table.index()];
+        let Some(needed) = self.0.get_mut(item.table.index()) else { return };
         if needed.is_none() {
             *needed = TableKind::needed_by(item).map(|kind| (kind, item.key.to_vec()));
         }
@@ -109,7 +109,7 @@ impl ClusterTables {
     }
 
     fn kind(&self, table: TableIndex) -> Option<TableKind> {
-        self.0[table.index()]
+        *self.0.get(table.index())?
     }
 
     /// Whether the table is known to be eventual: it takes strings, and not how they were encoded.

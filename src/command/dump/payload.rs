@@ -16,7 +16,7 @@ use crate::store::number::parse_int;
 use std::borrow::Cow;
 
 /// The version of the layout that is written: that of Redis 7.0.
-const VERSION: u16 = 10;
+pub(super) const VERSION: u16 = 10;
 /// The version that brought hashes whose fields expire, which are written so: that of Redis 7.4.
 pub(super) const VERSION_WITH_EXPIRY: u16 = 12;
 /// The newest version that is read.

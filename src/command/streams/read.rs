@@ -68,6 +68,20 @@ impl<'a> StreamsAsked<'a> {
     /// # Errors
     /// What is wrong with them.
     pub fn read(words: impl CommandWords<'a>, of_group: bool) -> Result<Self, &'static str> {
+        Self::read_with(words, of_group, timeout)
+    }
+
+    /// Whether the option `BLOCK` comes before any mistake.
+    pub fn has_block(words: impl CommandWords<'a>, of_group: bool) -> bool {
+        const FOUND: &str = "BLOCK";
+        matches!(Self::read_with(words, of_group, |_| Err(FOUND)), Err(FOUND))
+    }
+
+    fn read_with(
+        words: impl CommandWords<'a>,
+        of_group: bool,
+        timeout: fn(&[u8]) -> Result<u64, &'static str>,
+    ) -> Result<Self, &'static str> {
         let mut asked = StreamsAsked {
             count: usize::MAX,
             block: None,

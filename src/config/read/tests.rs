@@ -65,7 +65,7 @@ fn mistakes_are_named_with_their_place_and_what_would_be_right() {
         ),
         (
             with("limits: { zzz: 1GiB }"),
-            "c.yaml:5:11: limits.zzz: unknown field; known here: key, value, arguments, inline, query_buffer, output_buffer, pipeline, transaction, memory, connections, peer_queue, backup, idle, unread, lock_wait, failover_wait",
+            "c.yaml:5:11: limits.zzz: unknown field; known here: key, value, arguments, inline, query_buffer, output_buffer, pipeline, transaction, memory, connections, peer_queue, backup, idle, unread, lock_wait, failover_wait, script_memory, script_time",
         ),
         (
             with("limits:\n  conections: 3"),

@@ -18,6 +18,11 @@ pub struct Parked {
     generation: u32,
 }
 
+impl Parked {
+    /// Names no batch.
+    pub(super) const NONE: Parked = Parked { place: u32::MAX, generation: 0 };
+}
+
 /// A batch that waits.
 #[derive(Debug)]
 pub(super) struct ParkedBatch {
@@ -87,12 +92,16 @@ impl Parking {
 }
 
 impl<M: Machine> Bucket<M> {
-    /// Gives a waiting operation its reply.
+    /// Gives a waiting operation its reply. With an empty one it keeps what it has: a script is answered before
+    /// its effects are applied.
     pub(super) fn fill(&mut self, waiter: OpWaiter, reply: &[u8], out: &mut Outbox) {
         let Some(waiting) = self.parking.get_mut(waiter.parked) else { return };
         let Some(place) = waiting.places.get_mut(waiter.index as usize) else { return };
         if *place != PROMPT {
             return;
+        }
+        if reply.is_empty() {
+            return self.close(waiter.parked, out);
         }
         let start = waiting.late.len() as u32;
         match waiting.late.len() + reply.len() > LATE_BYTES_MAX {

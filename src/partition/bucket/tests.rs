@@ -199,7 +199,9 @@ impl Alone {
                     self.locks.work(&mut { usize::MAX }, &mut told);
                 }
                 PartitionEffect::Coordinator(_, message) => self.coordinators.push(message),
-                PartitionEffect::Partition(..) | PartitionEffect::Wake(_) => {}
+                PartitionEffect::Partition(..)
+                | PartitionEffect::Replica(..)
+                | PartitionEffect::Wake(_) => {}
             }
         }
         self.grants.extend(told.into_iter().filter_map(|effect| match effect {

@@ -50,6 +50,10 @@ impl<M: Machine> Partition<M> {
 
     /// Repeats what is not answered: questions of old intents, commits not confirmed.
     pub fn tick(&mut self, now: Now, neighbours: &Neighbours, effects: &mut Vec<PartitionEffect>) {
+        self.serve_referrals(now, effects);
+        if let Some(journal) = &mut self.journal {
+            journal.tend_pending();
+        }
         self.confirm_commits(effects);
         let intents = self.replica.intents();
         self.aged.retain(|txn, _| intents.contains_key(txn));

@@ -50,8 +50,9 @@ impl<M: Machine> Partition<M> {
         self.when_applied(Deferred::Grant, lock, now, effects);
     }
 
-    /// Whether what the claimed keys hold is more than is gathered at one node.
-    fn holds_too_much(&self, claims: &[Claim]) -> bool {
+    /// Whether what the claimed keys hold is more than is gathered at one node. Large collections count for
+    /// nothing if they `are_shared` and not copied.
+    fn holds_too_much(&self, claims: &[Claim], are_shared: bool) -> bool {
         let tables = self.replica.tables();
         let (mut effort, mut elements) = (Effort::default(), 0);
         let mut keys = claims.iter().filter_map(|claim| match &claim.granule {
@@ -60,7 +61,11 @@ impl<M: Machine> Partition<M> {
         });
         keys.any(|(table, key)| {
             let hash = tables.hasher().hash(key);
-            elements += tables.value_elements(table, hash, key);
+            let more = tables.value_elements(table, hash, key);
+            if are_shared && more > 0 {
+                return false;
+            }
+            elements += more;
             effort.add(tables.value_bytes(table, hash, key)).is_err()
                 || elements > ELEMENTS_TOGETHER_MAX
         })
@@ -73,16 +78,22 @@ impl<M: Machine> Partition<M> {
             return;
         }
         self.replica.look();
-        let claims = self.held.get(&lock.txn).map_or(&[][..], |held| &held.claims);
-        if lock.mode == Mode::Gather && self.holds_too_much(claims) {
+        let referred = self.refers(&lock);
+        let (shown, are_shared) = match lock.mode {
+            Mode::Gather => (self.held.get(&lock.txn).map_or(&[][..], |held| &held.claims), false),
+            Mode::Interactive { .. } => {
+                (&lock.share.claims[..], referred.is_some() || lock.txn.node == self.node)
+            }
+            Mode::Read | Mode::Ask | Mode::Write => (&[][..], false),
+        };
+        if self.holds_too_much(shown, are_shared) {
             return self.too_much(lock.txn, effects);
         }
-        let images = match lock.mode {
-            Mode::Gather => self.replica.images(claims, stamp),
-            Mode::Read | Mode::Ask | Mode::Write => Vec::new(),
-        };
+        let images = self.replica.images(shown, stamp);
         let replies = match lock.mode {
-            Mode::Read | Mode::Ask => self.replica.read_all(&lock.share.batch, stamp),
+            Mode::Read | Mode::Ask | Mode::Interactive { .. } => {
+                self.replica.read_all(&lock.share.batch, stamp)
+            }
             Mode::Gather | Mode::Write => Ok(Replies::default()),
         };
         let Ok(replies) = replies else { return self.too_much(lock.txn, effects) };
@@ -102,6 +113,9 @@ impl<M: Machine> Partition<M> {
                 self.when_applied(Deferred::Grant, lock, now, effects);
                 return;
             }
+        }
+        if let Some(index) = referred {
+            return effects.push(self.refer(*lock, index, stamp));
         }
         let granted = ToCoordinator::Granted {
             txn: lock.txn,
@@ -254,6 +268,9 @@ impl<M: Machine> Partition<M> {
         self.propose(Mutation::Prepare(prepare, claims), Completion::Vote(txn), now, effects);
         if let Some(journal) = self.journal.as_mut().filter(|_| is_sole) {
             journal.note_unlocked(now.mono);
+            if let Some((pending, proposed)) = journal.pending() {
+                pending.note_claims(claims, self.replica.tables().hasher(), proposed);
+            }
         }
         !is_sole
     }

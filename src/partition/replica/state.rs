@@ -4,7 +4,7 @@ use super::ends::Finished;
 use super::{Intent, Outcome, Replica, Write, Writes};
 use crate::batch::machine::Machine;
 use crate::batch::runs::Runs;
-use crate::ids::{NodeId, TABLES, TableIndex, TxnId};
+use crate::ids::{NodeId, STORED_TABLES, TableIndex, TxnId};
 use crate::partition::snapshot::{self, SnapshotHead};
 use crate::store::pages;
 use crate::store::tables::Tables;
@@ -13,8 +13,8 @@ impl<M: Machine> Replica<M> {
     /// Begins a snapshot of the replica as it is now, and appends the beginning of its stream to
     /// `out`. One that is under way is given up.
     pub fn begin_snapshot(&mut self, out: &mut Vec<u8>) {
-        let mut items = [0; TABLES];
-        for table in TableIndex::all() {
+        let mut items = [0; STORED_TABLES];
+        for table in TableIndex::stored() {
             items[table.index()] = self.tables.len(table) as u64;
         }
         snapshot::put_head(out, &SnapshotHead { partition: self.id, stamp: self.stamp, items });
@@ -60,7 +60,7 @@ impl<M: Machine> Replica<M> {
 
     pub(in crate::partition) fn restore_head(&mut self, head: &SnapshotHead) {
         self.stamp = head.stamp;
-        for table in TableIndex::all() {
+        for table in TableIndex::stored() {
             self.tables.reserve(table, head.items[table.index()] as usize);
         }
     }
@@ -141,7 +141,7 @@ impl<M: Machine> Replica<M> {
         }
         let hasher = self.tables.hasher();
         let mut line = Vec::new();
-        for table in TableIndex::all() {
+        for table in TableIndex::stored() {
             self.tables.for_each(table, &mut |item| {
                 line.clear();
                 line.push(table.into());

@@ -204,7 +204,7 @@ fn what_is_not_its_snapshot_is_refused() {
 #[test]
 fn items_that_the_bytes_cannot_hold_take_no_room() {
     for (first, length, fits) in [(10, 120, true), (11, 120, false), (u64::MAX, LENGTH, false)] {
-        let mut items = [0; TABLES];
+        let mut items = [0; STORED_TABLES];
         (items[0], items[1]) = (first - 1, 1);
         let head = SnapshotHead { partition: ID, stamp: Millis(1), items };
         let mut stream = Vec::new();

@@ -9,7 +9,6 @@ use crate::batch::{Batch, Op, Replies};
 use crate::ids::{Millis, Now, PartitionId, TableIndex, TxnId};
 use crate::rules::{Rule, kept};
 use crate::store::key_state::KeyState;
-use crate::store::news::{KeyEvent, KeyNews};
 use crate::store::tables::{Access, KeyHasher, Tables};
 use crate::txn::claims::share_claims;
 use crate::txn::protocol::{Claim, Ended, Granule, Prepared, Share, Work};
@@ -63,7 +62,7 @@ impl<M: Machine> Transactions<M> {
         if !missed.is_empty() && self.atlas.is_some() {
             return self.widen(id, missed, now, effects);
         }
-        let mut events = told(&mut scratch);
+        let mut events = scratch.take_told();
         let Some(txn) = self.current(id) else { return };
         let mut bare = bare::<M>(scratch.hasher(), &txn.work, &grants, moments.latest);
         let mut outcome: BTreeMap<PartitionId, Vec<KeyState>> = BTreeMap::new();
@@ -173,20 +172,6 @@ impl<M: Machine> Transactions<M> {
         let work: Vec<_> = work.collect();
         self.prepare_granted(id, work, replies, effects);
     }
-}
-
-/// What a script has told of each key, as [`KeyState::events`] has it.
-fn told(scratch: &mut Tables) -> BTreeMap<(TableIndex, Vec<u8>), Vec<u8>> {
-    let mut told: BTreeMap<_, Vec<u8>> = BTreeMap::new();
-    for KeyEvent { table, key, event, .. } in
-        scratch.news_mut().map(KeyNews::take).unwrap_or_default()
-    {
-        if let Some(key) = key {
-            told.entry((table, key.into_vec())).or_default().push(event.0);
-        }
-    }
-    scratch.hear(false);
-    told
 }
 
 /// What time it is for the keys of a script: for each of them the stamp of its partition's leader,

@@ -32,7 +32,9 @@ fn work(mode: Mode, partitions: &[PartitionId]) -> Work {
         match mode {
             Mode::Read => share.batch.push(head(0, *id), [key(*id).as_slice()]),
             Mode::Write => share.batch.push(head(1, *id), [key(*id).as_slice(), b"tag1"]),
-            Mode::Gather => share.claims.push(Claim { granule, access: Access::Write }),
+            Mode::Gather | Mode::Interactive { .. } => {
+                share.claims.push(Claim { granule, access: Access::Write })
+            }
             Mode::Ask => {
                 share.claims.push(Claim { granule, access: Access::Write });
                 share.batch.push(head(0, *id), [key(*id).as_slice()]);
@@ -84,6 +86,7 @@ fn tell(effect: &TxnEffect) -> String {
             format!("p{to} poll attempt={}", txn.attempt)
         }
         TxnEffect::Partition(to, message) => format!("p{to} {message:?}"),
+        TxnEffect::Shown(client, ..) => format!("client {} is shown its keys", client.0),
         TxnEffect::Reply(client, Ended::Done(replies)) => {
             format!("client {} done, {} replies", client.0, replies.len())
         }
@@ -254,7 +257,7 @@ fn what_partitions_send_is_added_up() {
                     Mode::Write => {
                         ToCoordinator::Voted { txn, partition, time: 0, vote: Some(replies) }
                     }
-                    Mode::Read | Mode::Gather | Mode::Ask => ToCoordinator::Granted {
+                    _ => ToCoordinator::Granted {
                         txn,
                         partition,
                         term: Term(1),

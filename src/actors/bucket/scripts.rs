@@ -1,0 +1,29 @@
+//! Batches that are about scripts: they are run by the arbiter's Lua, not by a partition.
+
+use super::Bucket;
+use crate::batch::{Batch, Replies};
+use crate::command::scripts::{CALL, KILL, READING_CALL};
+use crate::ids::Now;
+use crate::partition::bucket::Executed;
+use tokio::time::Instant;
+
+impl Bucket {
+    /// Has the core execute a batch. Its first operation tells whether it is one of scripts.
+    #[inline]
+    pub(super) fn run(&mut self, batch: Batch, mut replies: Replies, now: Now) -> Executed {
+        let first = batch.heads().next().map(|head| head.code);
+        match (first, &self.local) {
+            (Some(CALL | READING_CALL), Some(local)) => {
+                let mut evaluator = local.scripts.evaluator.borrow_mut();
+                let turn = &mut local.turn(Instant::now());
+                evaluator.run_in_place(&mut self.core, (batch, replies), now, turn)
+            }
+            (Some(KILL), _) => {
+                let is_killed = self.setup.runner.kill(batch.op(0).args.get(0) == [1]);
+                replies.push(&[u8::from(is_killed)]);
+                Executed::Done(batch, replies)
+            }
+            _ => self.core.execute(batch, replies, now, &mut self.out),
+        }
+    }
+}

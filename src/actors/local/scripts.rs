@@ -1,0 +1,130 @@
+//! What an arbiter keeps for scripts, and the turn that it gives them.
+
+use super::{Local, Setup};
+use crate::batch::Replies;
+use crate::command::argv::Argv;
+use crate::command::client::Client;
+use crate::command::node_query::NodeQuery;
+use crate::command::plan::Placing;
+use crate::command::pubsub::{self, PubSubCall};
+use crate::command::reply::Reply;
+use crate::command::spec::{Run, Spec};
+use crate::ids::TableIndex;
+use crate::pubsub::CHANNEL_BYTES_MAX;
+use crate::scripting::cache::CatalogCache;
+use crate::scripting::convoys::{Convoys, Habits};
+use crate::scripting::{Evaluator, Surroundings};
+use crate::txn::protocol::Ended;
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+/// For how long scripts keep an arbiter at a time.
+const TURN: Duration = Duration::from_millis(5);
+
+/// A run that has done so little is not late, unless it has taken [`TURN_MAX`]: the machine was busy. Work is
+/// counted in looks at the clock, each after some tens of microseconds of it.
+const LOOKS_MIN: u32 = 16;
+const TURN_MAX: Duration = Duration::from_millis(50);
+
+/// The answers to calls that ran under locks, or how their transaction has failed.
+pub type Arrival = Result<Replies, Ended>;
+
+/// An arbiter's Lua, and what it knows of scripts.
+#[derive(Debug)]
+pub struct Scripts {
+    /// Runs them.
+    pub evaluator: RefCell<Evaluator>,
+    /// Their texts.
+    pub cache: RefCell<CatalogCache>,
+    /// Since when the cache's lease is being renewed, by the monotonic clock.
+    pub renewal: Cell<Option<u64>>,
+    /// The keys that they do not declare.
+    pub habits: RefCell<Habits>,
+    /// Those that wait to commit together.
+    pub convoys: RefCell<Convoys<oneshot::Sender<Arrival>>>,
+    calls: Cell<u64>,
+}
+
+impl Scripts {
+    pub(super) fn new(setup: &Setup) -> Scripts {
+        Scripts {
+            evaluator: RefCell::new(Evaluator::new(
+                setup.atlas.clone(),
+                setup.hasher,
+                setup.scripts,
+            )),
+            cache: RefCell::default(),
+            renewal: Cell::default(),
+            habits: RefCell::default(),
+            convoys: RefCell::default(),
+            calls: Cell::default(),
+        }
+    }
+}
+
+/// The surroundings of runs on an arbiter.
+pub struct Turn<'a> {
+    local: &'a Local,
+    begun: Instant,
+    looks: u32,
+}
+
+impl Surroundings for Turn<'_> {
+    fn is_late(&mut self, _: bool) -> bool {
+        self.looks += 1;
+        self.begun.elapsed() >= if self.looks < LOOKS_MIN { TURN_MAX } else { TURN }
+    }
+
+    fn answer(&mut self, spec: &'static Spec, argv: Argv<'_>, reply: &mut Reply<'_>) {
+        self.local.answer_script(spec, argv, reply);
+    }
+}
+
+impl Local {
+    /// A turn for scripts that has `begun`.
+    pub fn turn(&self, begun: Instant) -> Turn<'_> {
+        Turn { local: self, begun, looks: 0 }
+    }
+
+    /// Where commands on a table are asked.
+    pub fn placing(&self, table: TableIndex, resp3: bool) -> Placing<'_> {
+        let Setup { atlas, hasher, limits, .. } = &self.setup;
+        Placing { atlas, hasher: *hasher, table, resp3, key_bytes_max: limits.key }
+    }
+
+    /// A seed that no other call has.
+    pub fn seed(&self, micros: u64) -> u64 {
+        let call = self.scripts.calls.replace(self.scripts.calls.get() + 1);
+        let parts = [micros, call, self.own as u64, u64::from(self.book.node.0)];
+        self.setup.hasher.hash(parts.map(u64::to_le_bytes).as_flattened())
+    }
+
+    /// Answers a script's command about the node, as far as this arbiter can without waiting.
+    pub fn answer_script(&self, spec: &'static Spec, argv: Argv<'_>, reply: &mut Reply<'_>) {
+        const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
+        let (facts, resp3) = (self.facts(), reply.resp3());
+        let client =
+            || Client { resp3, ..Client::new(0, String::new(), String::new(), self.now()) };
+        match (&spec.run, spec.session()) {
+            (_, Some(run)) => drop(run(&mut client(), &facts, argv, reply)),
+            (Run::Node(run), _) => match run(&client(), &facts, argv, reply) {
+                Some(NodeQuery::Look(show, argv)) => show(&facts, argv.argv(), reply),
+                Some(_) => reply.error(NOT_ALLOWED),
+                None => {}
+            },
+            (Run::PubSub(PubSubCall::Publish(_)), _) if argv.get(1).len() > CHANNEL_BYTES_MAX => {
+                reply.error(&format!("ERR a channel's name has {CHANNEL_BYTES_MAX} bytes at most"));
+            }
+            (Run::PubSub(PubSubCall::Publish(kind)), _) => {
+                let reached = self.with_exchange(|all| all.publish(*kind, argv.get(1), |_, _| {}));
+                reply.int(reached.clients.cast_signed());
+            }
+            (Run::PubSub(PubSubCall::Tell(tell)), _) => {
+                self.with_exchange(|all| pubsub::tell(*tell, all, argv, reply));
+            }
+            _ => reply.error(NOT_ALLOWED),
+        }
+    }
+}

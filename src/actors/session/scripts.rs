@@ -1,0 +1,377 @@
+//! A client's calls of scripts. Those that follow each other are gathered, and served once all before them are
+//! answered.
+
+use super::outcome::landed;
+use super::transaction::{conclude, conclude_exec, forget_watched};
+use super::{Session, catalog, convoy, place, said};
+use crate::actors::bucket::{Answer, Execute, Serve};
+use crate::actors::local::Local;
+use crate::actors::submission::Submitted;
+use crate::batch::flight::KEEP_BYTES_MAX;
+use crate::batch::{Batch, Op, OpHead, Part, Replies};
+use crate::command::argv::{Argv, ArgvBuf};
+use crate::command::plan::Placing;
+use crate::command::reply::Reply;
+use crate::command::scripts::{Callee, ScriptCommand};
+use crate::command::spec::{self, Run, Spec};
+use crate::command::transaction::Queue;
+use crate::ids::{Now, PartitionId};
+use crate::lua::Sha;
+use crate::pubsub::TopicKind;
+use crate::scripting::call::{CallAnswer, CallList, Notice};
+use crate::scripting::convoys::CONVOY_CALLS_MAX;
+use crate::scripting::route::{Site, Whereabouts, next_group};
+use std::future::poll_fn;
+use std::io;
+use std::ops::Range;
+use std::rc::Rc;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+/// Replies are written once they are so many bytes, or have waited for a transaction.
+const WRITE_BYTES: usize = 64 << 10;
+
+/// Calls that were gathered. It is used again and keeps its buffers.
+#[derive(Default)]
+pub(super) struct Calls {
+    /// The words of all of them.
+    words: ArgvBuf,
+    asked: Vec<Asked>,
+    /// How many are answered.
+    answered: usize,
+    /// The next ones, whose scripts are found.
+    list: CallList,
+    /// For the batches that go to Buckets.
+    spare: (Batch, Replies),
+}
+
+struct Asked {
+    spec: &'static Spec,
+    callee: Callee,
+    words: Range<usize>,
+    is_mute: bool,
+}
+
+impl Calls {
+    pub(super) fn push(
+        &mut self,
+        spec: &'static Spec,
+        callee: Callee,
+        argv: Argv<'_>,
+        is_mute: bool,
+    ) {
+        let first = self.words.argv().len();
+        argv.from(0).for_each(|word| self.words.push(word));
+        self.asked.push(Asked { spec, callee, words: first..first + argv.len(), is_mute });
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.asked.len()
+    }
+}
+
+/// Whether a request would be gathered as a call.
+pub(super) fn is_call(argv: Argv<'_>) -> bool {
+    spec::lookup(argv.name()).is_some_and(|spec| spec.callee().is_some() && spec.admits(argv.len()))
+}
+
+/// Finds the script of a call, and appends the call to a list. `micros` is its time.
+async fn resolve(
+    local: &Rc<Local>,
+    (spec, callee, argv): (&Spec, Callee, Argv<'_>),
+    place: &Placing<'_>,
+    (now, micros): (Now, u64),
+    list: &mut CallList,
+) -> Result<(), Vec<u8>> {
+    let chance = (micros, local.seed(micros));
+    {
+        let (cache, name) = (local.scripts.cache.borrow(), argv.get(1));
+        let known = match callee {
+            Callee::Source => cache.script(Sha::of(name)),
+            Callee::Digest => Sha::parse(name).and_then(|sha| cache.script(sha)),
+            Callee::Function => cache.function(name, now),
+        };
+        if let Some(program) = known {
+            return Ok(list.push((spec, callee), argv, program, place, chance)?);
+        }
+    }
+    let program = Box::pin(catalog::find(local, callee, argv)).await?;
+    Ok(list.push((spec, callee), argv, &program, place, chance)?)
+}
+
+/// The clocks for calls that have `begun`, once the cache can be trusted.
+async fn look(local: &Rc<Local>, begun: Instant) -> (Now, u64) {
+    let now = (local.setup.clock)();
+    if catalog::has_lapsed(local, now) {
+        Box::pin(catalog::renew(local)).await;
+    }
+    (now, local.micros(begun))
+}
+
+impl Session {
+    /// Serves the calls that were gathered.
+    pub(super) async fn call_scripts(&mut self) -> io::Result<()> {
+        let Some(mut calls) = self.gathered.calls.take() else { return Ok(()) };
+        let (local, begun) = (self.local.clone(), Instant::now());
+        let (place, clocks) = (place(&self.state.client, &local), look(&local, begun).await);
+        for index in 0..calls.len() {
+            let Asked { spec, callee, ref words, .. } = calls.asked[index];
+            let argv = calls.words.argv().part(words.clone());
+            if let Err(error) =
+                resolve(&local, (spec, callee, argv), &place, clocks, &mut calls.list).await
+            {
+                self.run_list(&mut calls).await?;
+                let mut reply = Vec::new();
+                Reply::new(&mut reply, false).error_bytes(&error);
+                self.answer_call(&mut calls, &reply).await?;
+            }
+        }
+        self.run_list(&mut calls).await?;
+        let (took, Asked { spec, words, .. }) = (begun.elapsed(), &calls.asked[0]);
+        local.spend(spec, took);
+        local.note_round(took, Some(spec), &self.state.client, || {
+            said(calls.words.argv().part(words.clone()))
+        });
+        if calls.words.argv().bytes() + calls.spare.1.bytes.capacity() <= KEEP_BYTES_MAX {
+            calls.words.clear();
+            calls.asked.clear();
+            calls.answered = 0;
+            self.gathered.calls = Some(calls);
+        }
+        self.write_collected().await?;
+        self.recycle();
+        Ok(())
+    }
+
+    /// Runs the calls whose scripts are found, group by group.
+    async fn run_list(&mut self, calls: &mut Calls) -> io::Result<()> {
+        let (local, first, count) = (self.local.clone(), calls.answered, calls.list.ops().len());
+        let about = |id: PartitionId| {
+            let (bucket, is_logged) =
+                (local.book.placed[id.index()], local.setup.logged[id.index()]);
+            let unlogged_in = bucket.filter(|_| !is_logged);
+            Whereabouts { unlogged_in, is_replicated_here: is_logged && bucket.is_some() }
+        };
+        while calls.answered - first < count {
+            let (next, atlas) = (calls.answered - first, &local.setup.atlas);
+            let group =
+                next_group((&calls.list, next), &local.scripts.habits.borrow(), atlas, about);
+            let locked = match group {
+                (Some(site), end) if self.run_in_place(calls, site, next..end).await? => 0..0,
+                // Those behind it are likely to need locks too.
+                (Some(_), _) => next..count.min(next + CONVOY_CALLS_MAX),
+                (None, end) => next..end,
+            };
+            if !locked.is_empty() {
+                Box::pin(self.run_locked(calls, locked)).await?;
+            }
+            if self.entry.signal.is_killed() {
+                return Err(super::killed());
+            }
+        }
+        calls.list.clear();
+        Ok(())
+    }
+
+    /// Has a Bucket run some calls, as far as it gets. False if the first one needs locks.
+    async fn run_in_place(
+        &mut self,
+        calls: &mut Calls,
+        site: Site,
+        group: Range<usize>,
+    ) -> io::Result<bool> {
+        let (destination, partition) = match site {
+            Site::Anywhere => (self.local.own(), PartitionId(0)),
+            Site::Bucket(bucket) => (bucket, PartitionId(0)),
+            Site::Leader(partition) => (self.local.book.route(partition), partition),
+        };
+        let (mut batch, mut replies) = std::mem::take(&mut calls.spare);
+        for with_text in [false, true] {
+            batch.clear();
+            replies.clear();
+            for index in group.clone() {
+                let op = calls.list.ops().op(index);
+                let op = Op { head: OpHead { partition, ..op.head }, ..op };
+                match with_text && index == group.start {
+                    true => CallList::introduce(&op, calls.list.text(index), &mut batch),
+                    false => batch.push_op(&op),
+                }
+            }
+            (batch, replies) = self.ask_bucket(destination, batch, replies).await?;
+            if !matches!(CallAnswer::read(&replies.bytes), CallAnswer::NeedsText) {
+                break;
+            }
+        }
+        let mut done = 0;
+        while done < group.len()
+            && let Part::Answered(answer) = replies.part(done)
+            && let CallAnswer::Reply(..) = CallAnswer::read(answer)
+        {
+            self.answer_call(calls, answer).await?;
+            done += 1;
+        }
+        calls.spare = (batch, replies);
+        if (1..group.len()).contains(&done) {
+            // It takes long: the sockets are looked at before the rest is asked for.
+            tokio::task::yield_now().await;
+        }
+        Ok(done > 0)
+    }
+
+    async fn ask_bucket(
+        &self,
+        destination: usize,
+        batch: Batch,
+        replies: Replies,
+    ) -> io::Result<(Batch, Replies)> {
+        if !self.local.is_own(destination) {
+            let (answer, outcome) = oneshot::channel();
+            self.local
+                .book
+                .execute(destination, Execute { batch, replies, answer: Answer::Session(answer) });
+            return landed(outcome.await);
+        }
+        if self.local.submissions.submit(Submitted {
+            batch,
+            replies,
+            slot: self.entry.slot.clone(),
+        }) {
+            self.local.bucket.do_send(Serve);
+        }
+        let served = poll_fn(|context| self.entry.slot.poll(context)).await;
+        Ok((served.batch, served.replies))
+    }
+
+    /// Has some calls run under locks: together, or else one by one.
+    async fn run_locked(&mut self, calls: &mut Calls, group: Range<usize>) -> io::Result<()> {
+        let (mut next, mut together) = (group.start, group.len());
+        while next < group.end {
+            if !self.out.is_empty() {
+                self.write_collected().await?;
+            }
+            let mut list = CallList::default();
+            list.extend(&calls.list, next..next + together);
+            let mut failure = Vec::new();
+            let answers = match convoy::join(&self.local, list).await {
+                Ok(answers) => answers,
+                Err(ended) if together > 1 && convoy::may_be_of_one(&ended) => {
+                    together = 1;
+                    continue;
+                }
+                Err(ended) => {
+                    conclude(ended, &mut Reply::new(&mut failure, false), |_, _| {});
+                    Replies::default()
+                }
+            };
+            for index in 0..together {
+                let answer = if failure.is_empty() { answers.get(index) } else { &failure };
+                self.answer_call(calls, answer).await?;
+            }
+            next += together;
+        }
+        Ok(())
+    }
+
+    /// Gives the next call its answer.
+    async fn answer_call(&mut self, calls: &mut Calls, answer: &[u8]) -> io::Result<()> {
+        let Asked { spec, is_mute, .. } = calls.asked[calls.answered];
+        calls.answered += 1;
+        let reply = self.tell_notices(answer).await?;
+        self.local.note_reply(Some(spec), reply);
+        if !is_mute {
+            self.out.extend_from_slice(reply);
+        }
+        if self.out.len() >= WRITE_BYTES {
+            Box::pin(self.write_collected()).await?;
+        }
+        Ok(())
+    }
+
+    /// Publishes and logs what a script has said, now that it has taken effect. Returns its reply.
+    async fn tell_notices<'a>(&mut self, answer: &'a [u8]) -> io::Result<&'a [u8]> {
+        let CallAnswer::Reply(reply, notices) = CallAnswer::read(answer) else { return Ok(answer) };
+        for notice in notices {
+            let (kind, channel, message) = match notice {
+                Notice::Publish(channel, message) => (TopicKind::Channel, channel, message),
+                Notice::PublishToShard(channel, message) => (TopicKind::Shard, channel, message),
+                Notice::Log(level, line) => {
+                    use log::Level::{Debug, Info, Trace, Warn};
+                    let level = [Trace, Debug, Info, Warn][usize::from(level.min(3))];
+                    log::log!(target: "script", level, "{}", line.escape_ascii());
+                    continue;
+                }
+            };
+            Box::pin(self.catch_up()).await?;
+            self.local.publish(kind, channel, message);
+            tokio::task::consume_budget().await;
+            if self.local.is_crowded() {
+                self.wait_for_arrival().await?;
+            }
+        }
+        Ok(reply)
+    }
+
+    /// Executes a transaction that calls scripts. All of its commands on keys run under the same locks.
+    pub(super) async fn exec_scripted(&mut self, queue: Queue) -> io::Result<()> {
+        /// Where a command's reply comes from.
+        enum From {
+            Known(Vec<u8>),
+            Call(usize),
+            Later(&'static Spec, ArgvBuf),
+        }
+        self.state.redraw = true;
+        let (local, mut client) = (self.local.clone(), self.state.client.clone());
+        let clocks = look(&local, Instant::now()).await;
+        let (mut list, mut steps) = (CallList::default(), Vec::new());
+        for (spec, words) in queue.into_commands() {
+            let (argv, place, next) = (words.argv(), place(&client, &local), list.ops().len());
+            let mut known = Vec::new();
+            let mut reply = Reply::new(&mut known, client.resp3);
+            match spec.run {
+                Run::Script(ScriptCommand::Call(callee)) => {
+                    if let Err(error) =
+                        resolve(&local, (spec, callee, argv), &place, clocks, &mut list).await
+                    {
+                        reply.error_bytes(&error);
+                    }
+                }
+                // A call behind it may need it.
+                Run::Script(load @ ScriptCommand::Load) => {
+                    catalog::serve(&local, load, argv, &mut reply).await
+                }
+                Run::Data(_) => list.push_command(spec, argv, &place, local.seed(clocks.1)),
+                Run::Control(_) => reply.ok(),
+                _ => {
+                    client.foresee(spec, argv, &local.facts());
+                    steps.push(From::Later(spec, words));
+                    continue;
+                }
+            }
+            steps.push(if known.is_empty() { From::Call(next) } else { From::Known(known) });
+        }
+        let arrival = convoy::run(&local, list, self.state.watching.watched().collect()).await;
+        forget_watched(&mut self.state, &local);
+        let mut out = std::mem::take(&mut self.out);
+        let mut reply = Reply::new(&mut out, self.state.client.resp3);
+        match arrival {
+            Err(ended) => conclude_exec(ended, &mut reply, |_, _| {}),
+            Ok(answers) => {
+                reply.array(steps.len());
+                for step in steps {
+                    match step {
+                        From::Known(known) => out.extend(known),
+                        From::Call(index) => {
+                            out.extend(self.tell_notices(answers.get(index)).await?)
+                        }
+                        From::Later(spec, words) => {
+                            self.serve_later(spec, words.argv(), &mut out).await?
+                        }
+                    }
+                    self.admit(out.len())?;
+                }
+            }
+        }
+        self.out = out;
+        self.write_out().await
+    }
+}

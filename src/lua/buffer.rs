@@ -1,0 +1,54 @@
+//! A buffer outside Lua that counts against the run's memory and work.
+
+use super::budget::Budget;
+use super::stack::{Fallible, Stack};
+
+/// The bytes that are copied between two polls.
+const PIECE_BYTES: usize = 1 << 16;
+
+/// Appends to a vector. What it appends is counted until it is dropped.
+pub(super) struct Metered<'a> {
+    bytes: &'a mut Vec<u8>,
+    start: usize,
+    budget: &'a Budget,
+}
+
+impl<'a> Metered<'a> {
+    pub fn new(budget: &'a Budget, bytes: &'a mut Vec<u8>) -> Metered<'a> {
+        Metered { start: bytes.len(), bytes, budget }
+    }
+
+    pub fn put(&mut self, lua: &Stack<'_>, bytes: &[u8]) -> Fallible {
+        lua.reserve(bytes.len())?;
+        for piece in bytes.chunks(PIECE_BYTES) {
+            self.budget.hold(piece.len());
+            self.bytes.extend_from_slice(piece);
+            lua.spend(8 + piece.len())?;
+        }
+        Ok(())
+    }
+
+    /// What has been appended.
+    pub fn written(&self) -> &[u8] {
+        &self.bytes[self.start..]
+    }
+}
+
+impl Drop for Metered<'_> {
+    fn drop(&mut self) {
+        self.budget.release(self.written().len());
+    }
+}
+
+impl Stack<'_> {
+    /// Pushes the string that `write` puts together. Returns 1, the number of values pushed.
+    pub fn push_built(
+        &mut self,
+        write: impl FnOnce(&mut Self, &mut Metered<'_>) -> Fallible,
+    ) -> Fallible<i32> {
+        let mut bytes = Vec::with_capacity(128);
+        let mut out = Metered::new(self.budget(), &mut bytes);
+        write(self, &mut out)?;
+        self.push_bytes(out.written()).map(|()| 1)
+    }
+}

@@ -1,0 +1,335 @@
+//! The interpreter of one thread: a Lua state and a bounded cache of compiled sources.
+//!
+//! The memory limit counts from the start of each run, so the cache takes nothing from it. A state
+//! that ran out of memory is dropped with its cache, and the next load makes a new one.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::buffer::Metered;
+use super::conversion::{ResultWriter, error_line};
+use super::library::{self, LoadingHost};
+use super::sandbox::{self, Fixture};
+use super::stack::{Fallible, LuaState, LuaType, Stack, before_nul};
+use super::{FunctionInfo, Host, Interrupted, Invocation, LibraryInfo, ScriptFlags, Sha, shebang};
+
+/// The bounds of the cache. The oldest source leaves first, and the newest always stays.
+const CHUNKS_MAX: usize = 2048;
+const CHUNK_BYTES_MAX: usize = 32 << 20;
+/// The garbage that may stay after a run, beyond the usual pace of Lua's collector.
+const GARBAGE_BYTES_MAX: usize = 4 << 20;
+/// After so many runs with a stride this short, a collection lets the stride grow again.
+const SHORT_STRIDE: usize = 128;
+const SHORT_STRIDE_RUNS_MAX: usize = 1024;
+/// The words that chain jumps. Lua's compiler takes quadratic time for a chain, and a load has no
+/// host to stop it.
+const JUMP_WORDS: [&[u8]; 4] = [b"and", b"or", b"elseif", b"break"];
+const JUMP_WORDS_MAX: usize = 10_000;
+
+const NO_MEMORY: &[u8] = b"not enough memory";
+
+/// Compiles and runs scripts and functions.
+#[derive(Debug)]
+pub struct Interpreter {
+    memory_max: usize,
+    runtime: Option<LuaRuntime>,
+}
+
+/// A state with a sandbox, and what is loaded in it.
+#[derive(Debug)]
+struct LuaRuntime {
+    state: LuaState,
+    chunks: BTreeMap<Sha, CompiledChunk>,
+    oldest_first: VecDeque<Sha>,
+    chunk_bytes: usize,
+    loads: usize,
+    /// The memory in use after the last collection.
+    settled: usize,
+    short_stride_runs: usize,
+    shows_script_globals: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct CompiledChunk {
+    /// Its index in [`Fixture::Chunks`].
+    slot: i32,
+    is_library: bool,
+    source_bytes: usize,
+    /// All that the compiler allocated: an upper bound of its size.
+    bytes: usize,
+}
+
+impl Interpreter {
+    /// An interpreter whose runs may each use `memory_max` bytes, but at most 1 GiB.
+    pub fn new(memory_max: usize) -> Interpreter {
+        Interpreter { memory_max, runtime: None }
+    }
+
+    /// Compiles a script. An error is the line of a reply, without `-` and CRLF.
+    pub fn load_script(&mut self, sha: Sha, source: &[u8]) -> Result<ScriptFlags, Vec<u8>> {
+        let (flags, body) = shebang::of_script(source).map_err(|why| error_line(&why))?;
+        self.load(sha, body, false).map(|()| flags)
+    }
+
+    /// Compiles a library and runs its top level, until that `is_late`. An error is as for a script.
+    pub fn load_library(
+        &mut self,
+        sha: Sha,
+        source: &[u8],
+        is_late: &dyn Fn() -> bool,
+    ) -> Result<LibraryInfo, Vec<u8>> {
+        let (name, body) = shebang::of_library(source).map_err(|why| error_line(&why))?;
+        // In a new state the count of work does not depend on what ran before.
+        let functions = LuaRuntime::new().list_functions(sha, body, self.memory_max, is_late)?;
+        if functions.is_empty() {
+            return Err(b"ERR No functions registered".into());
+        }
+        self.load(sha, body, true).map(|()| LibraryInfo { name, functions })
+    }
+
+    /// Compiles a library whose functions were listed before.
+    pub fn reload_library(&mut self, sha: Sha, source: &[u8]) -> Result<(), Vec<u8>> {
+        let (_, body) = shebang::of_library(source).map_err(|why| error_line(&why))?;
+        self.load(sha, body, true)
+    }
+
+    /// Runs a script or a function and appends its reply, which may be an error.
+    /// An interrupted run leaves `out` as it was.
+    pub fn run(
+        &mut self,
+        call: &Invocation<'_>,
+        host: &mut dyn Host,
+        out: &mut Vec<u8>,
+    ) -> Result<(), Interrupted> {
+        let runtime = self.runtime.as_mut().ok_or(Interrupted::NotLoaded)?;
+        let chunk = runtime.chunks.get(&call.sha);
+        let chunk = chunk.filter(|chunk| chunk.is_library == call.function.is_some());
+        let chunk = *chunk.ok_or(Interrupted::NotLoaded)?;
+        let shown = std::mem::replace(&mut runtime.shows_script_globals, !chunk.is_library);
+        let start = out.len();
+        let written = runtime.state.enter(Some(host), self.memory_max, |lua| {
+            if !shown && !chunk.is_library {
+                sandbox::show(lua, Fixture::ScriptGlobals)?;
+            }
+            let result = invoke(lua, chunk, call);
+            lua.alive()?;
+            let mut writer =
+                ResultWriter { out: Metered::new(lua.budget(), out), resp3: call.resp3 };
+            if result.is_ok() {
+                writer.value(lua, 0)?;
+            } else {
+                let line = describe_failure(lua, call);
+                writer.line(lua, b'-', &line)?;
+            }
+            lua.alive()
+        });
+        let ended = runtime.state.budget().ended();
+        self.clean_up();
+        written.map_err(|_| {
+            out.truncate(start);
+            ended.unwrap_or(Interrupted::OutOfMemory)
+        })
+    }
+
+    /// The bytes of the Lua state: the sandbox, the cache and some garbage.
+    #[cfg(test)]
+    pub fn used_memory(&self) -> usize {
+        self.runtime.as_ref().map_or(0, |runtime| runtime.state.budget().used())
+    }
+
+    fn load(&mut self, sha: Sha, body: &[u8], is_library: bool) -> Result<(), Vec<u8>> {
+        let runtime = self.runtime.get_or_insert_with(LuaRuntime::new);
+        let loaded = runtime.load(sha, body, is_library, self.memory_max);
+        self.clean_up();
+        loaded.map(|_| ())
+    }
+
+    fn clean_up(&mut self) {
+        let Some(runtime) = &mut self.runtime else { return };
+        let budget = runtime.state.budget();
+        runtime.short_stride_runs += usize::from(budget.stride() < SHORT_STRIDE);
+        if budget.ended() == Some(Interrupted::OutOfMemory) {
+            self.runtime = None;
+        } else if budget.used() > 2 * runtime.settled + GARBAGE_BYTES_MAX
+            || runtime.short_stride_runs > SHORT_STRIDE_RUNS_MAX
+        {
+            runtime.collect();
+        }
+    }
+}
+
+impl LuaRuntime {
+    fn new() -> LuaRuntime {
+        let mut state = LuaState::new();
+        let built = state.enter(None, usize::MAX, sandbox::build);
+        assert!(built.is_ok(), "without a host and a limit, nothing interrupts the building");
+        LuaRuntime {
+            settled: state.budget().used(),
+            state,
+            chunks: BTreeMap::new(),
+            oldest_first: VecDeque::new(),
+            chunk_bytes: 0,
+            loads: 0,
+            short_stride_runs: 0,
+            shows_script_globals: true,
+        }
+    }
+
+    fn load(
+        &mut self,
+        sha: Sha,
+        body: &[u8],
+        is_library: bool,
+        memory_max: usize,
+    ) -> Result<CompiledChunk, Vec<u8>> {
+        if let Some(chunk) = self.chunks.get(&sha) {
+            return Ok(*chunk);
+        }
+        let (name, preface): (&[u8], &[u8]) = if is_library {
+            (b"@user_function", b"ERR Error compiling function: ")
+        } else {
+            (b"@user_script", b"ERR Error compiling script (new function): ")
+        };
+        let words = body.split(|byte| !byte.is_ascii_alphabetic());
+        if words.filter(|word| JUMP_WORDS.contains(word)).nth(JUMP_WORDS_MAX).is_some() {
+            return Err([preface, b"too many conditions"].concat());
+        }
+        self.state.enter(None, memory_max, |lua| {
+            let before = lua.budget().requested();
+            lua.push_fixture(Fixture::Chunks);
+            if lua.weigh(body.len()).and_then(|()| lua.compile(body, name)).is_err() {
+                let why = lua.alive().ok().and_then(|()| lua.bytes(-1)).unwrap_or(NO_MEMORY);
+                return Err(error_line(&[preface, why].concat()));
+            }
+            let bytes = lua.budget().requested().wrapping_sub(before).max(body.len());
+            self.chunk_bytes += bytes;
+            while (self.chunks.len() >= CHUNKS_MAX || self.chunk_bytes > CHUNK_BYTES_MAX)
+                && let Some(oldest) = self.oldest_first.pop_front()
+                && let Some(evicted) = self.chunks.remove(&oldest)
+            {
+                self.chunk_bytes -= evicted.bytes;
+                lua.push_nil();
+                lua.set_element(1, evicted.slot);
+            }
+            // Slots are taken and freed in the same order, so the next one is free.
+            let slot = (self.loads % CHUNKS_MAX) as i32 + 1;
+            self.loads += 1;
+            lua.set_element(1, slot);
+            let chunk = CompiledChunk { slot, is_library, source_bytes: body.len(), bytes };
+            self.chunks.insert(sha, chunk);
+            self.oldest_first.push_back(sha);
+            lua.alive().map(|()| chunk).map_err(|_| [preface, NO_MEMORY].concat())
+        })
+    }
+
+    fn list_functions(
+        mut self,
+        sha: Sha,
+        body: &[u8],
+        memory_max: usize,
+        is_late: &dyn Fn() -> bool,
+    ) -> Result<Vec<FunctionInfo>, Vec<u8>> {
+        let chunk = self.load(sha, body, true, memory_max)?;
+        self.state.enter(Some(&mut LoadingHost { polls: 0, is_late }), memory_max, |lua| {
+            push_chunk(lua, chunk);
+            library::list(lua).map_err(|_| {
+                let why = match lua.budget().ended() {
+                    None => error_text(lua),
+                    Some(Interrupted::Stopped) => b"ERR FUNCTION LOAD timeout".into(),
+                    Some(_) => [b"ERR ", NO_MEMORY].concat(),
+                };
+                error_line(&[b"ERR Error registering functions: ", &why[..]].concat())
+            })
+        })
+    }
+
+    /// Frees all that earlier runs left.
+    #[cold]
+    fn collect(&mut self) {
+        let collected = self.state.enter(None, usize::MAX, |lua| {
+            for fixture in [Fixture::Callback, Fixture::Numbered] {
+                lua.push_bool(false);
+                lua.keep(fixture);
+            }
+            set_keys_and_args(lua, &[], &[])?;
+            // Each cycle only halves Lua's own buffers.
+            loop {
+                let before = lua.budget().used();
+                lua.collect()?;
+                if lua.budget().used() + GARBAGE_BYTES_MAX / 4 > before {
+                    return lua.alive();
+                }
+            }
+        });
+        if collected.is_ok() {
+            self.state.budget().forget_blocks();
+            self.settled = self.state.budget().used();
+            self.short_stride_runs = 0;
+        }
+    }
+}
+
+/// Calls a script or a function, and leaves its result or its error on top.
+fn invoke(lua: &mut Stack<'_>, chunk: CompiledChunk, call: &Invocation<'_>) -> Fallible {
+    const HANDLER: i32 = 1;
+    lua.settings().reset(call.seed);
+    lua.push_fixture(Fixture::ErrorHandler);
+    let Some(name) = call.function else {
+        set_keys_and_args(lua, call.keys, call.args)?;
+        push_chunk(lua, chunk);
+        return lua.call_handled(0, 1, HANDLER);
+    };
+    push_chunk(lua, chunk);
+    library::push_function(lua, name)?;
+    push_list(lua, call.keys)?;
+    push_list(lua, call.args)?;
+    lua.call_handled(2, 1, HANDLER)
+}
+
+fn push_chunk(lua: &Stack<'_>, chunk: CompiledChunk) {
+    // A constant can be as long as the source.
+    lua.notice(chunk.source_bytes);
+    lua.push_fixture(Fixture::Chunks);
+    lua.push_element(-1, chunk.slot);
+}
+
+fn set_keys_and_args(lua: &mut Stack<'_>, keys: &[&[u8]], args: &[&[u8]]) -> Fallible {
+    lua.push_fixture(Fixture::ScriptGlobals);
+    for (name, words) in [(Fixture::KeysName, keys), (Fixture::ArgvName, args)] {
+        lua.push_fixture(name);
+        push_list(lua, words)?;
+        lua.set(-3)?;
+    }
+    Ok(())
+}
+
+fn push_list(lua: &mut Stack<'_>, words: &[&[u8]]) -> Fallible {
+    lua.push_table(words.len());
+    for (index, word) in (1..).zip(words) {
+        lua.push_bytes(word)?;
+        lua.set_element(-2, index);
+    }
+    Ok(())
+}
+
+/// The reply to the error on top of the stack.
+fn describe_failure(lua: &mut Stack<'_>, call: &Invocation<'_>) -> Vec<u8> {
+    let mut text = error_text(lua);
+    if let Some(place) = lua.settings().failed_at.take() {
+        let hex = call.sha.hex();
+        text.extend([b" script: ", call.function.unwrap_or(&hex), b", on ", &place, b"."].concat());
+    }
+    error_line(&text)
+}
+
+fn error_text(lua: &mut Stack<'_>) -> Vec<u8> {
+    let text = match lua.kind(-1) {
+        LuaType::Table => {
+            lua.push_field(-1, "err");
+            return before_nul(lua.bytes(-1).unwrap_or(b"ERR unknown error")).to_vec();
+        }
+        LuaType::Boolean if lua.is_true(-1) => b"true",
+        LuaType::Boolean => &b"false"[..],
+        kind => lua.bytes(-1).unwrap_or(kind.name().as_bytes()),
+    };
+    [b"ERR ", before_nul(text)].concat()
+}

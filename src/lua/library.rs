@@ -1,0 +1,223 @@
+//! The top level of a library, and `redis.register_function`.
+//!
+//! A function can change the local variables of its library. Redis keeps such changes, but here
+//! they would differ between threads and between the repetitions of a run. So the top level runs
+//! again before each call, and each call sees the variables as FUNCTION LOAD left them.
+
+use std::collections::BTreeSet;
+
+use smallvec::SmallVec;
+
+use super::redis::{self, refuse};
+use super::sandbox::{self, Fixture};
+use super::stack::{Fallible, LuaType, Stack};
+use super::{FunctionInfo, Host, ScriptFlags, Stop};
+
+pub(super) const BAD_NAME: &str = "Library names can only contain letters, numbers, or \
+    underscores(_) and must be at least one character long";
+
+/// The polls that a top level may take: some 50 ms, and less if it makes large values.
+const LOAD_POLLS_MAX: usize = 2000;
+
+/// What `redis.register_function` does.
+#[derive(Debug, Default)]
+pub(super) enum Registration {
+    /// It fails, because no top level runs.
+    #[default]
+    Closed,
+    /// It lists each function. The set has their names in lower case.
+    Listing(Vec<FunctionInfo>, BTreeSet<Vec<u8>>),
+    /// It keeps the function of this name as [`Fixture::Callback`].
+    Seeking(SmallVec<[u8; 32]>),
+}
+
+impl Registration {
+    pub fn is_closed(&self) -> bool {
+        matches!(self, Registration::Closed)
+    }
+}
+
+/// The host of FUNCTION LOAD. It counts polls, so a load ends alike on fast and slow machines. A few
+/// instructions take far longer than they count for, so the caller's clock has a say too.
+pub(super) struct LoadingHost<'a> {
+    pub polls: usize,
+    pub is_late: &'a dyn Fn() -> bool,
+}
+
+impl Host for LoadingHost<'_> {
+    fn call(&mut self, _: &[&[u8]], _: bool, _: &mut Vec<u8>) -> Result<(), Stop> {
+        Err(Stop)
+    }
+
+    fn permits(&mut self, _: &[&[u8]]) -> Option<bool> {
+        None
+    }
+
+    fn log(&mut self, _: u8, _: &[u8]) {}
+
+    fn poll(&mut self) -> Result<(), Stop> {
+        self.polls += 1;
+        if self.polls > LOAD_POLLS_MAX || (self.is_late)() { Err(Stop) } else { Ok(()) }
+    }
+}
+
+pub(super) fn install(lua: &mut Stack<'_>) {
+    redis::install_common(lua);
+    lua.define(&[("register_function", register_function)]);
+}
+
+pub(super) fn is_name(name: &[u8]) -> bool {
+    !name.is_empty() && name.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_')
+}
+
+/// Runs the top level on top of the stack and lists its functions.
+pub(super) fn list(lua: &mut Stack<'_>) -> Fallible<Vec<FunctionInfo>> {
+    match run_top_level(lua, Registration::Listing(Vec::new(), BTreeSet::new()))? {
+        Registration::Listing(functions, _) => Ok(functions),
+        _ => Ok(Vec::new()),
+    }
+}
+
+/// Replaces the top level on top of the stack with one of its functions.
+pub(super) fn push_function(lua: &mut Stack<'_>, name: &[u8]) -> Fallible {
+    lua.push_bool(false);
+    lua.keep(Fixture::Callback);
+    run_top_level(lua, Registration::Seeking(SmallVec::from_slice(name)))?;
+    lua.push_fixture(Fixture::Callback);
+    if !lua.is_true(-1) {
+        return Err(refuse(lua, "Function not found"));
+    }
+    sandbox::show(lua, Fixture::FunctionGlobals)
+}
+
+fn run_top_level(lua: &mut Stack<'_>, registration: Registration) -> Fallible<Registration> {
+    sandbox::show(lua, Fixture::LibraryGlobals)?;
+    lua.settings().registration.replace(registration);
+    let result = lua.call(0, 0);
+    let registration = lua.settings().registration.take();
+    result.map(|()| registration)
+}
+
+fn register_function(lua: &mut Stack<'_>) -> Fallible<i32> {
+    // No script runs inside this function, so the borrow is the only one.
+    let mut registration = lua.settings().registration.borrow_mut();
+    match &mut *registration {
+        Registration::Closed => {
+            let why = "redis.register_function can only be called on FUNCTION LOAD command";
+            return Err(refuse(lua, why));
+        }
+        Registration::Seeking(sought) => {
+            push_declaration(lua)?;
+            if lua.bytes(-3).is_some_and(|name| name.eq_ignore_ascii_case(sought)) {
+                lua.keep(Fixture::Callback);
+            }
+        }
+        Registration::Listing(functions, names) => {
+            let flags = push_declaration(lua)?;
+            let name = lua.bytes(-3).unwrap_or_default().to_vec();
+            let description = lua.bytes(-2).map(<[u8]>::to_vec);
+            if !is_name(&name) {
+                return Err(refuse(lua, BAD_NAME));
+            }
+            if !names.insert(name.to_ascii_lowercase()) {
+                return Err(refuse(lua, "Function already exists in the library"));
+            }
+            let bytes = 256 + 2 * name.len() + description.as_ref().map_or(0, Vec::len);
+            lua.reserve(bytes)?;
+            lua.budget().hold(bytes);
+            lua.spend(4 * bytes)?;
+            functions.push(FunctionInfo { name, description, flags });
+        }
+    }
+    Ok(0)
+}
+
+/// Pushes the name, the description or nil, and the function.
+fn push_declaration(lua: &mut Stack<'_>) -> Fallible<ScriptFlags> {
+    let why = match lua.arguments() {
+        1 if lua.kind(1) == LuaType::Table => return push_named_declaration(lua),
+        1 => {
+            "calling redis.register_function with a single argument is only applicable to Lua \
+             table (representing named arguments)."
+        }
+        2 if lua.pinned(1).is_none() => {
+            "first argument to redis.register_function must be a string"
+        }
+        2 if lua.kind(2) != LuaType::Function => {
+            "second argument to redis.register_function must be a function"
+        }
+        2 => {
+            lua.push_copy(1);
+            lua.push_nil();
+            lua.push_copy(2);
+            return Ok(ScriptFlags::DECLARED);
+        }
+        _ => "wrong number of arguments to redis.register_function",
+    };
+    Err(refuse(lua, why))
+}
+
+fn push_named_declaration(lua: &mut Stack<'_>) -> Fallible<ScriptFlags> {
+    /// The arguments, in the order of their slots above the table.
+    const NAMES: [&str; 4] = ["flags", "function_name", "description", "callback"];
+    let mut flags = ScriptFlags::DECLARED;
+    NAMES.iter().for_each(|_| lua.push_nil());
+    lua.push_nil();
+    while lua.advance(1)? {
+        // A numeric key turns into a string here. It is unknown, so the walk ends with it.
+        let Some(key) = lua.bytes(-2) else {
+            return Err(refuse(
+                lua,
+                "named argument key given to redis.register_function is not a string",
+            ));
+        };
+        let known = (2..).zip(NAMES).find(|(_, name)| key.eq_ignore_ascii_case(name.as_bytes()));
+        let Some((slot, name)) = known else {
+            return Err(refuse(lua, "unknown argument given to redis.register_function"));
+        };
+        let (fits, wanted) = match name {
+            "flags" => {
+                flags = read_flags(lua)?;
+                (true, "table")
+            }
+            "callback" => (lua.kind(-1) == LuaType::Function, "function"),
+            _ => (lua.bytes(-1).is_some(), "string"),
+        };
+        if !fits {
+            let why =
+                format!("{name} argument given to redis.register_function must be a {wanted}");
+            return Err(refuse(lua, &why));
+        }
+        lua.replace(slot);
+    }
+    for (slot, name) in [(-3, "function name"), (-1, "callback")] {
+        if !lua.is_true(slot) {
+            return Err(refuse(
+                lua,
+                &format!("redis.register_function must get a {name} argument"),
+            ));
+        }
+    }
+    Ok(flags)
+}
+
+fn read_flags(lua: &mut Stack<'_>) -> Fallible<ScriptFlags> {
+    if lua.kind(-1) != LuaType::Table {
+        let why = "flags argument to redis.register_function must be a table representing \
+            function flags";
+        return Err(refuse(lua, why));
+    }
+    let mut flags = ScriptFlags::DECLARED;
+    for index in 1.. {
+        lua.push_element(-1, index);
+        if lua.kind(-1) == LuaType::Nil {
+            break;
+        }
+        let more = lua.bytes(-1).and_then(|name| flags.with(&name.to_ascii_lowercase()));
+        flags = more.ok_or_else(|| refuse(lua, "unknown flag given"))?;
+        lua.pop(1);
+        lua.spend(64)?;
+    }
+    lua.pop(1);
+    Ok(flags)
+}

@@ -1,0 +1,195 @@
+//! Calls that run under the locks of one transaction, in their order.
+//!
+//! A call is *done* once it has run without a guess. It does not run again unless the transaction loses its
+//! locks. A call that is stopped has an error for its reply and no effect, and the others go on.
+
+use super::call::{CallList, ScriptCall};
+use super::convoys::{HABIT_KEYS_MAX, Habit};
+use super::holdings::Holdings;
+use super::{Evaluator, Surroundings, Unfinished, too_much};
+use crate::batch::machine::AnswerBytes;
+use crate::batch::source::KeySource;
+use crate::batch::{Batch, Op, Replies};
+use crate::command::reply::Reply;
+use crate::command::scripts::CALL;
+use crate::ids::{PartitionId, TxnId};
+use crate::store::tables::Access;
+use crate::txn::coordinator::Showing;
+use crate::txn::protocol::{Claim, Granule, Share, Watched};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// How often one call may ask for more keys in one attempt: each time it runs again from its beginning.
+const ROUNDS_MAX: u32 = 4096;
+
+/// Calls, and how far they have come.
+#[derive(Clone, Debug)]
+pub struct Job {
+    calls: Arc<CallList>,
+    attempt: Option<TxnId>,
+    holdings: Holdings,
+    done: DoneCalls,
+    /// Calls that were stopped, with their errors. That stands in every attempt.
+    stopped: BTreeMap<usize, String>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct DoneCalls {
+    answers: Replies,
+    answered: AnswerBytes,
+    writes: BTreeMap<PartitionId, Batch>,
+    written: usize,
+    habits: Vec<Habit>,
+    /// How often the next call has lacked something.
+    rounds: u32,
+}
+
+/// What a job needs next.
+#[derive(Debug)]
+pub enum JobNeeds {
+    /// To commit these effects: all calls are done.
+    Commit(BTreeMap<PartitionId, Batch>),
+    /// To be shown these too.
+    Keys(BTreeMap<PartitionId, Share>),
+    /// Another turn: some calls are done.
+    Turn,
+    /// More time than a turn has, for its next call.
+    Time,
+    /// More than one transaction can carry.
+    TooMuch,
+}
+
+impl Job {
+    /// A job of which nothing is locked yet.
+    pub fn new(calls: Arc<CallList>, evaluator: &Evaluator) -> Job {
+        let access = Job::access(&calls);
+        let holdings = Holdings::new(evaluator.hasher, access, evaluator.limits.written);
+        Job { calls, attempt: None, holdings, done: DoneCalls::default(), stopped: BTreeMap::new() }
+    }
+
+    /// How these calls lock their keys.
+    pub fn access(calls: &CallList) -> Access {
+        let writes = calls.ops().heads().any(|head| head.code == CALL);
+        if writes { Access::Write } else { Access::Read }
+    }
+
+    /// Adds watched keys to what these calls lock at first. They are locked like all others: a lock is never
+    /// made stronger, and a script may come to write them.
+    pub fn watch(
+        calls: &CallList,
+        watched: Vec<(PartitionId, Watched)>,
+        shares: &mut BTreeMap<PartitionId, Share>,
+    ) {
+        let access = Job::access(calls);
+        for (partition, watched) in watched {
+            let share = shares.entry(partition).or_default();
+            share
+                .claims
+                .push(Claim { granule: Granule::Key(watched.table, watched.key.clone()), access });
+            share.watched.push(watched);
+        }
+    }
+
+    /// Takes what the transaction has locked. In another attempt all begins anew.
+    pub fn show(&mut self, attempt: TxnId, shown: Vec<Showing>) {
+        if self.attempt.replace(attempt) != Some(attempt) {
+            self.holdings.clear();
+            self.done = DoneCalls::default();
+        }
+        shown.into_iter().for_each(|showing| self.holdings.take(showing));
+    }
+
+    /// The place of the first call that is not done.
+    pub fn place(&self) -> usize {
+        self.done.answers.len()
+    }
+
+    /// That call.
+    pub fn next_call(&self) -> Option<Op<'_>> {
+        (self.place() < self.calls.ops().len()).then(|| self.calls.ops().op(self.place()))
+    }
+
+    /// Gives that call an error for its reply.
+    pub fn stop(&mut self, error: String) {
+        self.stopped.insert(self.place(), error);
+    }
+
+    /// Runs up to `calls_max` calls that are not done.
+    pub fn run(
+        &mut self,
+        evaluator: &mut Evaluator,
+        around: &mut dyn Surroundings,
+        calls_max: usize,
+    ) -> JobNeeds {
+        let (calls, first) = (self.calls.clone(), self.place());
+        for index in (first..calls.ops().len()).take(calls_max) {
+            let (op, out) = (calls.ops().op(index), &mut self.done.answers.bytes);
+            let ran = match self.stopped.get(&index) {
+                Some(error) => {
+                    Reply::new(out, false).error(error);
+                    Ok(())
+                }
+                None => evaluator.run(&op, calls.text(index), &mut self.holdings, around, out),
+            };
+            self.holdings.keep(&mut evaluator.workspace);
+            let is_guessing = self.holdings.is_guessing();
+            let fits = is_guessing || ran.is_err() || self.end_call(&op, evaluator);
+            self.done.answers.retract();
+            evaluator.workspace.clear();
+            match ran {
+                _ if !fits => return JobNeeds::TooMuch,
+                Ok(()) if !around.is_late(is_guessing) => {}
+                Err(Unfinished::Late) if !is_guessing && index == first => return JobNeeds::Time,
+                // The transaction has all the keys that one may have.
+                Err(Unfinished::Lacks | Unfinished::Unknown) if !is_guessing => {
+                    if calls.ops().len() > 1 {
+                        return JobNeeds::TooMuch;
+                    }
+                    self.stop(too_much(evaluator.limits.written));
+                    break;
+                }
+                _ => break,
+            }
+        }
+        self.needs()
+    }
+
+    /// A call is done. Tells whether the transaction can carry it.
+    fn end_call(&mut self, op: &Op<'_>, evaluator: &Evaluator) -> bool {
+        let (done, effects) = (&mut self.done, evaluator.workspace.effects());
+        for effect in effects.iter() {
+            done.writes.entry(effect.head.partition).or_default().push_op(&effect);
+        }
+        done.written += effects.written_bytes();
+        done.rounds = 0;
+        let is_undeclared = |name: &[u8]| !ScriptCall::declared(op).any(|key| key == name);
+        let opened = self.holdings.take_opened().take(4 * HABIT_KEYS_MAX);
+        let keys = opened.filter(|(table, name)| *table == op.head.table && is_undeclared(name));
+        done.habits.extend(Habit::of(op, keys.map(|(_, name)| name)));
+        done.answered.end(&mut done.answers).is_ok() && done.written <= evaluator.limits.written
+    }
+
+    fn needs(&mut self) -> JobNeeds {
+        if self.holdings.is_guessing() {
+            self.done.rounds += 1;
+            if self.done.rounds >= ROUNDS_MAX {
+                self.stop(format!(
+                    "ERR the script has found keys that it does not declare {ROUNDS_MAX} times, one \
+                     after the other: it had no effect"
+                ));
+            }
+            return JobNeeds::Keys(self.holdings.take_lacks());
+        }
+        if self.next_call().is_some() {
+            return JobNeeds::Turn;
+        }
+        // While there are copies, a change of the original has to copy the blocks that it touches.
+        self.holdings.clear();
+        JobNeeds::Commit(std::mem::take(&mut self.done.writes))
+    }
+
+    /// The answers of the calls, once they are committed, and the keys that they did not declare.
+    pub fn finish(self) -> (Replies, Vec<Habit>) {
+        (self.done.answers, self.done.habits)
+    }
+}

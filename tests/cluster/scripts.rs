@@ -1,0 +1,262 @@
+//! Scripts and functions over real nodes: keys anywhere, order, long and hostile scripts, the catalog.
+
+use crate::harness::{Client, Cluster, PATIENCE, dial, eventually, read_to_end, show};
+use crate::operations::done;
+use std::io::Write;
+
+const ENDLESS: &str =
+    "redis.call('set', KEYS[1], 'new') while true do pcall(function() while true do end end) end";
+
+fn eval(client: &mut Client, script: &str, keys: &[&str], args: &[&str]) -> String {
+    let count = keys.len().to_string();
+    show(&client.ask(&[&["EVAL", script, &count], keys, args].concat()))
+}
+
+fn load(client: &mut Client, script: &str) -> String {
+    show(&client.ask(&["SCRIPT", "LOAD", script])).trim_matches('"').to_owned()
+}
+
+fn load_function(client: &mut Client, body: &str) {
+    let code = format!("#!lua name=lib\nredis.register_function('f', function(KEYS) {body} end)");
+    assert_eq!(show(&client.ask(&["FUNCTION", "LOAD", "REPLACE", &code])), "\"lib\"");
+}
+
+#[test]
+fn clients_of_all_nodes_file_jobs_under_numbers_that_a_script_draws() {
+    let file = "local id = redis.call('incr', KEYS[1]) \
+        assert(redis.call('hsetnx', 'job:' .. id, 'by', ARGV[1]) == 1) \
+        assert(redis.call('lpush', KEYS[2], id .. string.rep(' ', 100)) == id) return id";
+    for cluster in [Cluster::start(), Cluster::start_in_memory()] {
+        let sha = load(&mut cluster.connect(1), file);
+        let (id, list) = (cluster.key_on(1, "id"), cluster.key_on(2, "list"));
+        std::thread::scope(|scope| {
+            for number in 0..9 {
+                let mut client = cluster.connect(number % 3 + 1);
+                let calls = vec![format!("EVALSHA {sha} 2 {id} {list} {number}"); 5];
+                scope.spawn(move || {
+                    let told = (0..8).flat_map(|_| client.pipeline(&calls));
+                    let ids: Vec<u64> = told.map(|id| id.parse().expect(&id)).collect();
+                    assert!(ids.is_sorted(), "{ids:?}");
+                    assert_eq!(
+                        client.say(&format!("HGET job:{} by", ids[7])),
+                        format!("\"{number}\"")
+                    );
+                });
+            }
+        });
+        assert_eq!(cluster.connect(3).say("DBSIZE"), "362");
+        cluster.wait_at_rest();
+    }
+}
+
+#[test]
+fn a_pipeline_keeps_its_order_on_keys_that_are_not_declared() {
+    for cluster in [Cluster::start(), Cluster::start_in_memory()] {
+        let mut client = cluster.connect(1);
+        let sha = load(&mut client, "return redis.call('incr', 'count')");
+        let mut declared = cluster.keys_everywhere("other", 2);
+        declared.extend(["count", "count", "count"].map(String::from));
+        let line = |at: usize| match at % 7 {
+            0 => "INCR count".to_owned(),
+            _ => format!("EVALSHA {sha} 1 {}", declared[at % declared.len()]),
+        };
+        let told = client.pipeline(&(0..200).map(line).collect::<Vec<_>>());
+        assert_eq!(told, (1..=200).map(|count| count.to_string()).collect::<Vec<_>>());
+
+        let mut stream = dial(cluster.ports(2).client);
+        let lines = format!(
+            "CLIENT REPLY SKIP\r\nEVALSHA {sha} 0\r\nEVALSHA x 0\r\nEVALSHA {sha} 0\r\n*x\r\n"
+        );
+        stream.write_all(lines.as_bytes()).unwrap();
+        let told = read_to_end(&mut stream);
+        assert!(
+            told.starts_with("-NOSCRIPT") && told.contains(".\r\n:202\r\n-ERR Protocol"),
+            "{told}"
+        );
+    }
+}
+
+#[test]
+fn time_chance_and_messages_are_those_of_one_run() {
+    let cluster = Cluster::start();
+    let (mut client, mut listener) = (cluster.connect(1), cluster.connect(2));
+    listener.send(&["SUBSCRIBE", "news"]);
+    listener.next(PATIENCE).expect("a confirmation");
+    // With another time or other dice in each run it would never have its key.
+    let script = "local heard = redis.call('publish', 'news', 'first') \
+        local key = math.random(1e9) .. ':' .. redis.call('time')[2] \
+        redis.call('sadd', key, 1, 2, 3, 4, 5, 6, 7, 8, 9) \
+        redis.call('set', KEYS[1], redis.call('spop', key)) redis.call('rename', key, KEYS[2]) return heard";
+    assert_eq!(eval(&mut client, script, &["taken", "left"], &[]), "1");
+    let taken = client.say("GET taken");
+    assert_eq!(client.say(&format!("SADD left {}", taken.trim_matches('"'))), "1");
+    assert_eq!(client.say("DBSIZE"), "2");
+    client.say("PUBLISH news second");
+    for message in ["first", "second"] {
+        assert!(listener.next(PATIENCE).is_some_and(|told| told.contains(message)), "{message}");
+    }
+    done(&cluster, &["status", "--verify"]);
+}
+
+#[test]
+fn a_script_in_a_transaction_goes_with_what_is_watched() {
+    let cluster = Cluster::start();
+    let (mut client, mut other) = (cluster.connect(1), cluster.connect(2));
+    let sha =
+        load(&mut client, "return redis.call('incrby', 'watched', redis.call('get', 'step'))");
+    let queued =
+        ["MULTI", "SET step 5", &format!("EVALSHA {sha} 0"), "ECHO x", "GET watched", "EXEC"];
+    let queued = queued.map(String::from);
+    client.say("WATCH watched");
+    assert_eq!(client.pipeline(&queued)[5], "[OK 5 \"x\" \"5\"]");
+    client.say("WATCH watched");
+    assert_eq!(other.say(&format!("EVALSHA {sha} 0")), "10");
+    assert_eq!(client.pipeline(&queued)[5], "nil");
+    assert_eq!(client.say("GET watched"), "\"10\"");
+}
+
+#[test]
+fn an_endless_script_holds_its_own_keys_only_and_is_killed_from_any_node() {
+    let cluster = Cluster::start_with("limits: { script_time: 600s }\n");
+    let (mut caller, mut other) = (cluster.connect(1), cluster.connect(2));
+    let (key, free) = (cluster.key_on(3, "held"), cluster.key_on(1, "free"));
+    load_function(&mut caller, ENDLESS);
+    caller.say("CONFIG SET lua-time-limit 50");
+    caller.say(&format!("SET {key} old"));
+    for (call, kill, wrong) in
+        [(["EVAL", ENDLESS], "SCRIPT", "FUNCTION"), (["FCALL", "f"], "FUNCTION", "SCRIPT")]
+    {
+        caller.send(&[call[0], call[1], "1", &key]);
+        for line in [format!("GET {key}"), format!("MSET {key} x {free} x")] {
+            eventually("its key answers BUSY", PATIENCE, || {
+                other.say(&line).starts_with("-BUSY").then_some(())
+            });
+        }
+        assert!(
+            eval(&mut other, "return redis.call('get', KEYS[1])", &[&key], &[])
+                .starts_with("-BUSY")
+        );
+        assert_eq!(
+            eval(&mut cluster.connect(1), "return redis.call('set', KEYS[1], 1)", &[&free], &[]),
+            "OK"
+        );
+        assert_eq!(
+            cluster.connect(1).say("FUNCTION STATS").contains("duration_ms"),
+            kill == "FUNCTION"
+        );
+        assert!(other.say(&format!("{wrong} KILL")).starts_with("-NOTBUSY"));
+        assert_eq!(other.say(&format!("{kill} KILL")), "OK");
+        let told = caller.next(PATIENCE).expect("an end");
+        assert!(told.contains("killed"), "{told}");
+        assert_eq!(other.say(&format!("GET {key}")), "\"old\"");
+    }
+}
+
+#[test]
+fn a_script_beyond_a_limit_has_no_effect() {
+    let cluster = Cluster::start_with(
+        "limits: { script_time: 3s, script_memory: 8MiB, transaction: 4MiB, value: 2MiB }\n",
+    );
+    let mut client = cluster.connect(1);
+    let hostile = [
+        ("while true do pcall(function() while true do end end) end", "script_time"),
+        ("return string.find(string.rep('a', 200), string.rep('a*', 40) .. 'b')", "script_time"),
+        (
+            "local all = {} while true do pcall(table.insert, all, string.rep('x', 1e5) .. #all) end",
+            "script_memory",
+        ),
+        (
+            "local x = string.rep('x', 1e6) while true do redis.pcall('set', 'k', x) end",
+            "limits.transaction",
+        ),
+        (
+            "local x = string.rep('x', 1e6) while true do redis.pcall('publish', 'k', x) end",
+            "limits.transaction",
+        ),
+    ];
+    for (script, limit) in hostile {
+        let told =
+            eval(&mut client, &format!("redis.call('set', KEYS[1], 1) {script}"), &["k"], &[]);
+        assert!(told.starts_with("-ERR") && told.contains(limit), "{script}: {told}");
+        assert_eq!(client.say("EXISTS k"), "0", "{script}");
+    }
+    let slow = "#!lua name=slow\nlocal x = '\\0' for _ = 1, 18 do x = x .. x end \
+                local y = x .. 'y' while x < y do end";
+    assert!(show(&client.ask(&["FUNCTION", "LOAD", slow])).contains("timeout"));
+    cluster.wait_at_rest();
+}
+
+#[test]
+fn a_script_finds_many_keys_and_walks_whole_tables() {
+    let cluster = Cluster::start();
+    let mut client = cluster.connect(2);
+    eval(&mut client, "for n = 1, 5000 do redis.call('set', 'k' .. n, 'k' .. n + 1) end", &[], &[]);
+    let follow = "local key = 'k1' for _ = 1, 50 do key = redis.call('get', key) end return key";
+    assert_eq!(eval(&mut client, follow, &[], &[]), "\"k51\"");
+    let delete = "redis.call('set', 'k1new', 1) local cursor, gone = '0', 0 repeat \
+        local page = redis.call('scan', cursor, 'match', 'k1*') cursor = page[1] \
+        for _, key in ipairs(page[2]) do gone = gone + redis.call('del', key) end \
+        until cursor == '0' return {gone, redis.call('dbsize')}";
+    assert_eq!(eval(&mut client, delete, &[], &[]), "[1112 3889]");
+    assert_eq!(client.say("DBSIZE"), "3889");
+}
+
+#[test]
+fn without_memory_a_script_may_delete_and_not_add() {
+    let cluster = Cluster::start();
+    let (mut client, keys) = (cluster.connect(1), cluster.keys_everywhere("k", 1));
+    client.mset_all(&keys, "1").unwrap();
+    let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+    cluster
+        .ids()
+        .for_each(|id| assert_eq!(cluster.connect(id).say("CONFIG SET maxmemory 1"), "OK"));
+    let add = "for _, key in ipairs(KEYS) do redis.call('append', key, 'x') end return 1";
+    for keys in [&keys[..1], &keys[..]] {
+        assert!(eval(&mut client, add, keys, &[]).starts_with("-OOM"));
+        assert_eq!(eval(&mut client, &format!("#!lua flags=allow-oom\n{add}"), keys, &[]), "1");
+    }
+    assert_eq!(client.say(&format!("GET {}", keys[0])), "\"1xx\"");
+    assert_eq!(eval(&mut client, "return redis.call('del', unpack(KEYS))", &keys, &[]), "3");
+}
+
+#[test]
+fn all_nodes_know_what_one_was_given_and_forget_it_together() {
+    let cluster = Cluster::start();
+    let mut clients: Vec<Client> = (0..6).map(|number| cluster.connect(number % 3 + 1)).collect();
+    let call = "EVALSHA e0e1f9fabfc9d4800c877a703b823ac0578ff8db 1 k";
+    for round in 0..3 {
+        eval(&mut clients[round], "return 1", &[], &[]);
+        clients.iter_mut().for_each(|client| assert_eq!(client.say(call), "1"));
+        clients[round].say("SCRIPT FLUSH");
+        clients.iter_mut().for_each(|client| assert!(client.say(call).starts_with("-NOSCRIPT")));
+    }
+    for round in 0..3 {
+        load_function(&mut clients[round], &format!("return {round}"));
+        clients
+            .iter_mut()
+            .for_each(|client| assert_eq!(client.say("FCALL f 1 k"), round.to_string()));
+    }
+}
+
+#[test]
+fn functions_outlive_restarts_lost_disks_and_their_cluster() {
+    let mut cluster = Cluster::start();
+    load_function(&mut cluster.connect(2), "return redis.call('incr', KEYS[1])");
+    assert_eq!(cluster.connect(1).say("FLUSHALL"), "OK");
+    done(&cluster, &["snapshot"]);
+    cluster.ids().for_each(|id| cluster.kill(id));
+    std::fs::remove_dir_all(cluster.data(1)).unwrap();
+    cluster.start_all();
+    eventually("the wiped node leads the catalog again", 3 * PATIENCE, || {
+        // The slot of the empty key is the first.
+        (cluster.leader_now("", 1) == Some(1)).then_some(())
+    });
+    cluster.ids().for_each(|id| assert_eq!(cluster.connect(id).say("FCALL f 1 k"), id.to_string()));
+
+    let folder = tempfile::tempdir().unwrap();
+    let backup = folder.path().join("backup").display().to_string();
+    assert!(done(&cluster, &["backup", &backup]).contains("backed up 1 keys"));
+    let other = Cluster::start_in_memory();
+    done(&other, &["restore", &backup]);
+    assert_eq!(other.connect(3).say("FCALL f 1 k"), "4");
+}

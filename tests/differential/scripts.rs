@@ -1,0 +1,180 @@
+//! Scripts side by side with redis-server: small random ones, made of the generator's commands, and a list of
+//! cases of Lua and its libraries.
+
+use crate::generator::{CONNECTIONS, Dice, Generator, Step};
+use crate::sides::Sides;
+use crate::{COMMANDS, ROUND, compare_rounds, differences, number, tell};
+use quorate::command::spec;
+
+type Request = Vec<Vec<u8>>;
+
+/// Whether a request is on data, and its reply has to be the same bytes on both sides.
+fn suits_script(request: &Request) -> bool {
+    let Some(spec) = spec::lookup(&request[0]) else { return false };
+    // A payload is each side's own. In a script Redis sorts sets that it is told not to sort.
+    let is_own = matches!(spec.name, "dump" | "restore" | "swapdb" | "sort" | "sort_ro");
+    let is_on_data = spec.data().is_some() && spec.name != "watch" || spec.name == "xgroup";
+    is_on_data && differences::of(request).is_none() && !is_own
+}
+
+/// A script that calls these commands. Some of their keys are declared, and the others are not.
+fn script_of(requests: &[Request], dice: &mut Dice) -> Request {
+    let (mut keys, mut args) = (Vec::new(), Vec::new());
+    let mut text = String::from(dice.pick(&["", "", "", "redis.setresp(3) "])) + "local told = {}";
+    for request in requests {
+        let mut words = Vec::new();
+        for (at, word) in request.iter().enumerate() {
+            let is_declared = at == 1 && !dice.once_in(3);
+            let (list, name) = if is_declared { (&mut keys, "KEYS") } else { (&mut args, "ARGV") };
+            list.push(word.clone());
+            words.push(format!("{name}[{}]", list.len()));
+        }
+        let call =
+            format!("redis.{}({})", dice.pick(&["pcall", "pcall", "call"]), words.join(", "));
+        text += &match dice.below(12) {
+            0 => format!("\ntable.insert(told, type({call}))"),
+            1 => format!(
+                "\nif {call} then table.insert(told, 1.5) else table.insert(told, true) end"
+            ),
+            2 => format!("\ntable.insert(told, {{pcall(function() return {call} end)}})"),
+            _ => format!("\ntable.insert(told, {call} or 'nothing')"),
+        };
+    }
+    text += match dice.below(16) {
+        0 => "\nerror('on purpose')",
+        1 => "\nreturn told[1]",
+        2 => "\nreturn redis.error_reply('MINE ' .. #told)",
+        _ => "\nreturn told",
+    };
+    let name = if dice.once_in(16) { "EVAL_RO" } else { "EVAL" };
+    let head = [name.into(), text.into_bytes(), keys.len().to_string().into_bytes()];
+    head.into_iter().chain(keys).chain(args).collect()
+}
+
+/// Turns most commands of a round into scripts. The others see what those have left.
+fn scripted(mut round: Vec<Step>, dice: &mut Dice) -> Vec<Step> {
+    for step in round.iter_mut().filter(|step| !step.waits) {
+        // It cannot stand beside a script in a transaction.
+        step.requests.retain(|request| !request[0].eq_ignore_ascii_case(b"swapdb"));
+        let requests = std::mem::take(&mut step.requests);
+        let mut rest = &requests[..];
+        while let Some(first) = rest.first() {
+            let count = rest.iter().take(dice.below(6)).take_while(|one| suits_script(one)).count();
+            step.requests.push(if count > 0 {
+                script_of(&rest[..count], dice)
+            } else {
+                first.clone()
+            });
+            rest = &rest[count.max(1)..];
+        }
+    }
+    round
+}
+
+fn sides() -> Option<Sides> {
+    if !Sides::can_start() {
+        eprintln!("SKIPPED: redis-server is not installed");
+    }
+    Sides::can_start().then(Sides::start)
+}
+
+/// Asks both sides for each request, over connections to all nodes.
+fn compare_each(sides: &mut Sides, protocol: &str, requests: impl Iterator<Item = Request>) {
+    let hello = std::iter::repeat_n(vec!["HELLO".into(), protocol.into()], CONNECTIONS);
+    let step = |(at, request)| Step {
+        connection: at % CONNECTIONS,
+        requests: vec![request],
+        waits: false,
+    };
+    let steps: Vec<Step> = hello.chain(requests).enumerate().map(step).collect();
+    if let Err(mismatch) = sides.run(&steps) {
+        panic!("RESP{protocol}:\n{}", tell(&steps[mismatch.step..=mismatch.step], &mismatch));
+    }
+}
+
+#[test]
+fn random_scripts_do_what_they_do_in_redis() {
+    let Some(mut sides) = sides() else { return };
+    let mut dice = Dice(number("QUORATE_DIFFERENTIAL_SEED", 1) as u64);
+    let commands = number("QUORATE_DIFFERENTIAL", COMMANDS / 2);
+    let round = |generator: &mut Generator| scripted(generator.round(ROUND), &mut dice);
+    compare_rounds(&mut sides, commands, round);
+    let (asked, refused) = sides.tally["eval"];
+    assert!(
+        asked > commands / 4 && refused < asked / 2,
+        "{refused} of {asked} scripts have failed"
+    );
+}
+
+#[test]
+fn lua_and_its_libraries_are_those_of_redis() {
+    let Some(mut sides) = sides() else { return };
+    let cases = include_str!("lua_cases.txt").lines();
+    let cases = cases.filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let requests = cases.map(|script| vec!["EVAL".into(), script.into(), "0".into()]);
+    compare_each(&mut sides, "2", requests.clone());
+    compare_each(&mut sides, "3", requests);
+}
+
+#[test]
+fn scripts_and_functions_are_looked_after_as_in_redis() {
+    const ONE: &str = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
+    const LINES: &[&str] = &[
+        "SCRIPT|FLUSH",
+        "EVALSHA|ONE|0",
+        "EVALSHA|ONE|x",
+        "EVALSHA|short|x",
+        "SCRIPT|LOAD|return 1",
+        "SCRIPT|LOAD|return (",
+        "SCRIPT|EXISTS|ONE|other",
+        "EVALSHA_RO|ONE|0",
+        "EVALSHA|ONE|-1",
+        "EVALSHA|ONE|1",
+        "EVAL||0",
+        "EVAL_RO|#!lua\nreturn 1|0",
+        "EVAL|#!lua flags=no-writes\nreturn redis.call('del', 'a')|0",
+        "EVAL|return redis.call('xread', 'block', 0, 'streams', 'a', 0)|0",
+        "EVAL|redis.call('select', 3) redis.call('set', 'a', 1) return redis.call('dbsize')|0",
+        "EVAL|redis.call('mset', 'w1', 2, 'w2', 1) redis.call('rpush', 'l', 1, 2) \
+         redis.call('sort', 'l', 'by', 'w*', 'store', 'to') return redis.call('lrange', 'to', 0, -1)|0",
+        "EVAL|redis.call('del', 'w1') redis.call('set', 'w3', 1) local all = redis.call('keys', 'w*') \
+         table.sort(all) return all|0",
+        "EVAL|redis.call('flushall') redis.call('set', 'b', 1) return redis.call('randomkey')|0",
+        "MGET|a|b|w2",
+        "SCRIPT|KILL",
+        "SCRIPT|DEBUG|NO",
+        "SCRIPT|DEBUG|x",
+        "FUNCTION|KILL",
+        "FUNCTION|DUMP",
+        "FUNCTION|LOAD|#!lua name=l\nredis.register_function('f', function(keys, args) return {keys, args} end)",
+        "FUNCTION|LOAD|#!lua name=l\nredis.register_function('g', function() end)",
+        "FUNCTION|LOAD|#!lua name=m\nredis.register_function('F', function() end)",
+        "FUNCTION|LOAD|x|y",
+        "FUNCTION|LOAD|return 1",
+        "FCALL|F|1|key|argument",
+        "FCALL|f|x",
+        "FCALL|g|x",
+        "FCALL_RO|f|0",
+        "FUNCTION|LOAD|REPLACE|#!lua name=l\nredis.register_function{function_name='g', description='about', \
+         flags={'no-writes'}, callback=function() return redis.call('get', 'b') end}",
+        "FCALL|f|0",
+        "FCALL_RO|g|0",
+        "FUNCTION|LIST|WITHCODE|LIBRARYNAME|L*",
+        "FUNCTION|LIST|LIBRARYNAME",
+        "FUNCTION|LIST|x",
+        "FUNCTION|STATS",
+        "FUNCTION|RESTORE|damaged payload",
+        "FUNCTION|RESTORE|x|y",
+        "FUNCTION|DELETE|l",
+        "FUNCTION|DELETE|l",
+        "COMMAND|INFO|eval|eval_ro|evalsha|evalsha_ro|fcall|fcall_ro|function",
+        "COMMAND|GETKEYS|eval|return 1|2|a|b|c",
+        "COMMAND|GETKEYS|eval|return 1|0",
+    ];
+    let Some(mut sides) = sides() else { return };
+    let requests = LINES
+        .iter()
+        .map(|line| line.split('|').map(|word| word.replace("ONE", ONE).into()).collect());
+    compare_each(&mut sides, "2", requests.clone());
+    compare_each(&mut sides, "3", requests);
+}
