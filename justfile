@@ -39,6 +39,10 @@ micro *args:
 peers *args:
     bench/peers.sh {{args}}
 
+# Scripts, and the job queues that live on them
+scripts *args:
+    bench/scripts.sh {{args}}
+
 # People who talk through a chat server
 chat *args:
     bench/chat.sh {{args}}

@@ -10,7 +10,7 @@ import shutil
 import subprocess
 
 import pytest
-from conftest import PATIENCE, free_ports, wait_ready
+from nodes import PATIENCE, free_ports, wait_ready
 
 if not (shutil.which("chromedriver") and shutil.which("chromium")):
     pytest.skip("SKIPPED: no chromium and chromedriver", allow_module_level=True)

@@ -1,0 +1,167 @@
+"""A cluster of three processes of the built binary, for the tests of clients and of frameworks.
+
+QUORATE_BINARY names the binary; test.sh sets it.
+"""
+
+import contextlib
+import http.client
+import itertools
+import json
+import os
+import pathlib
+import signal
+import socket
+import subprocess
+import tempfile
+import time
+
+import redis
+
+NODES = 3
+PARTITIONS = 12
+PATIENCE = 20.0
+
+
+def crc16(data):
+    """CRC16/XMODEM, by which Redis Cluster finds a key's slot."""
+    crc = 0
+    for byte in data:
+        crc ^= byte << 8
+        for _ in range(8):
+            crc = (crc << 1) ^ 0x1021 if crc & 0x8000 else crc << 1
+        crc &= 0xFFFF
+    return crc
+
+
+def leader_of(key):
+    """The node that leads a key without a {tag}: each node leads a run of partitions."""
+    slot = crc16(key.encode()) % 16384
+    return slot * PARTITIONS // 16384 // (PARTITIONS // NODES) + 1
+
+
+def free_ports(count):
+    """Free ports below those that the kernel gives to outgoing connections."""
+    first = 15000 + os.getpid() * 61 % 4000
+    ports = []
+    for port in itertools.chain(range(first, 20000), range(15000, first)):
+        with socket.socket() as candidate:
+            candidate.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            try:
+                candidate.bind(("127.0.0.1", port))
+            except OSError:
+                continue
+        ports.append(port)
+        if len(ports) == count:
+            return ports
+    raise RuntimeError("no free ports")
+
+
+class Cluster:
+    """Three nodes, reached by their ids."""
+
+    def __init__(self, folder, replicas, durability):
+        ports = free_ports(3 * NODES)
+        client, peer, web = ports[:NODES], ports[NODES : 2 * NODES], ports[2 * NODES :]
+        lines = ["cluster: clients", "nodes:"]
+        for n in range(NODES):
+            lines.append(
+                f"  - {{ id: {n + 1}, host: 127.0.0.1, "
+                f"client: {client[n]}, peer: {peer[n]}, http: {web[n]} }}"
+            )
+        lines.append(f"partitions: {PARTITIONS}")
+        kept = f"replicas: {replicas}, durability: {durability}"
+        lines.append(f"defaults: {{ mode: strong, {kept} }}")
+        lines.append(f'data: "{folder / "data"}"')
+        self.folder = folder
+        self.file = folder / "cluster.yaml"
+        self.file.write_text("\n".join(lines) + "\n")
+        self.client_ports = client
+        self.http_ports = web
+        self.processes = {}
+
+    def start(self, node):
+        """Starts a node, for the first time or again. It is not ready yet."""
+        binary = os.environ.get("QUORATE_BINARY")
+        assert binary, "QUORATE_BINARY must name the binary to test"
+        args = [binary, "--role", "node", "--id", str(node), "--config", str(self.file)]
+        with (self.folder / f"node-{node}.log").open("ab") as log:
+            self.processes[node] = subprocess.Popen(args, stdout=log, stderr=log)
+
+    def kill(self, node):
+        """Ends a node as `kill -9` does."""
+        process = self.processes.pop(node)
+        process.kill()
+        assert process.wait() == -signal.SIGKILL, f"node {node} had ended by itself"
+
+    def wait_ready(self):
+        """Waits until every node that runs can serve all keys."""
+        for node, process in self.processes.items():
+            wait_ready(process, self.http_ports[node - 1])
+
+    def leads(self, node):
+        """The partitions that a node leads, by its own account."""
+        connection = http.client.HTTPConnection("127.0.0.1", self.http_ports[node - 1], PATIENCE)
+        with contextlib.closing(connection):
+            connection.request("GET", "/status")
+            return json.load(connection.getresponse())["nodes"][node - 1]["leads"]
+
+    def connect(self, node, **options):
+        """A client of redis-py. Everything that it would hide by a retry is shown."""
+        return redis.Redis(
+            host="127.0.0.1", port=self.client_ports[node - 1], socket_timeout=PATIENCE, **options
+        )
+
+    @staticmethod
+    def keys(prefix, each=1):
+        """`each` keys of every node, the nodes in turn."""
+        found = {node: [] for node in range(1, NODES + 1)}
+        for n in itertools.count():
+            key = f"{prefix}:{n}"
+            keys = found[leader_of(key)]
+            if len(keys) < each:
+                keys.append(key)
+            if all(len(keys) == each for keys in found.values()):
+                return [keys[n] for n in range(each) for keys in found.values()]
+
+
+def ready(port):
+    try:
+        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE)
+        connection.request("GET", "/health")
+        return connection.getresponse().status == 200
+    except OSError:
+        return False
+    finally:
+        connection.close()
+
+
+def wait_ready(process, port):
+    deadline = time.monotonic() + PATIENCE
+    while not ready(port):
+        assert process.poll() is None, f"a node ended: exit code {process.returncode}"
+        assert time.monotonic() < deadline, f"no node is ready at HTTP port {port}"
+        time.sleep(0.01)
+
+
+@contextlib.contextmanager
+def running(replicas, durability):
+    """A cluster that is ready. Its nodes have to end well when the block does."""
+    with tempfile.TemporaryDirectory() as name:
+        cluster = Cluster(pathlib.Path(name), replicas, durability)
+        try:
+            for node in range(1, NODES + 1):
+                cluster.start(node)
+            cluster.wait_ready()
+            yield cluster
+        finally:
+            processes = cluster.processes.values()
+            for process in processes:
+                process.terminate()
+            try:
+                codes = [process.wait(timeout=PATIENCE) for process in processes]
+            finally:
+                for process in processes:
+                    process.kill()
+                for log in sorted(cluster.folder.glob("node-*.log")):
+                    print(f"--- {log.name}\n{log.read_text(errors='replace')[-4000:]}")
+        assert not any(codes), f"exit codes after SIGTERM: {codes}"

@@ -1,0 +1,11 @@
+// Publish and subscribe with ioredis, which subscribes again by itself when it reconnects.
+
+const { broadcast, ioredis, main } = require("./common");
+
+async function join(node, hear) {
+  const [publisher, subscriber] = [ioredis(node), ioredis(node)];
+  await subscriber.on("message", (_channel, text) => hear(text)).subscribe("news");
+  return (text) => publisher.publish("news", text);
+}
+
+main({ clients: () => broadcast(join) });

@@ -1,0 +1,11 @@
+// Publish and subscribe with node-redis, by a pattern.
+
+const { broadcast, main, nodeRedis } = require("./common");
+
+async function join(node, hear) {
+  const [publisher, subscriber] = [await nodeRedis(node), await nodeRedis(node)];
+  await subscriber.pSubscribe("weather.*", hear);
+  return (text) => publisher.publish(`weather.${node}`, text);
+}
+
+main({ clients: () => broadcast(join) });

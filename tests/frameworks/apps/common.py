@@ -1,0 +1,106 @@
+"""What the apps in Python share: their settings, their journal, and the loops that drive them."""
+
+import concurrent.futures
+import contextlib
+import itertools
+import json
+import math
+import os
+import random
+import sys
+import threading
+import time
+
+HOST = "127.0.0.1"
+PORTS = dict(enumerate(json.loads(os.environ["APP_PORTS"]), 1))
+NODE = int(os.environ["APP_NODE"])
+JOURNAL = os.environ["APP_JOURNAL"]
+KILLS = json.loads(os.environ["APP_KILLS"])
+# Seconds between two steps of a client, on average. It leaves some CPU to the nodes.
+PACE = 0.03
+# Seconds until what a client holds is given to others. Only kills need that to be soon.
+LEASE = 3 if KILLS else 600
+
+
+def url(node=NODE):
+    return f"redis://{HOST}:{PORTS[node]}/0"
+
+
+def note(event, node=NODE, **fields):
+    """Appends a line in one write, so that the lines of several processes do not mix."""
+    line = json.dumps({"event": event, "time": time.time(), "node": node, **fields})
+    with open(JOURNAL, "ab", buffering=0) as journal:
+        journal.write(f"{line}\n".encode())
+
+
+@contextlib.contextmanager
+def noting_errors():
+    try:
+        yield
+    except Exception as error:
+        note("error", text=repr(error))
+
+
+def main(**roles):
+    roles[sys.argv.pop()]()
+
+
+def at_every_node(step):
+    """Calls `step(node, number)` again and again, in a thread a node, until the input ends."""
+    ended = threading.Event()
+
+    def client(node):
+        for number in itertools.count():
+            if ended.wait(random.uniform(0, 2 * PACE)):
+                return
+            with noting_errors():
+                step(node, number)
+
+    with concurrent.futures.ThreadPoolExecutor(len(PORTS)) as threads:
+        threads.map(client, PORTS)
+        sys.stdin.read()
+        ended.set()
+
+
+def contend(lock_of, acquire):
+    """Takes turns at `lock_of(node, name, lease)`; `acquire(lock)` waits a second at most."""
+    kept = lock_of(1, "kept", 600)
+    assert kept.acquire(blocking=False)
+
+    def step(node, _):
+        note("tried", node, granted=lock_of(node, "kept", 600).acquire(blocking=False))
+        lock, asked = lock_of(node, "turns", LEASE), time.time()
+        if acquire(lock):
+            entered = time.time()
+            time.sleep(PACE)  # The work that the lock guards.
+            note("held", node, asked=asked, lease=LEASE, entered=entered, left=time.time())
+            lock.release()
+
+    at_every_node(step)
+    kept.extend(600)
+    kept.release()
+    note("tried after release", granted=lock_of(2, "kept", 600).acquire(blocking=False))
+
+
+def produce(file, result):
+    """Carries out the test's orders. A job that could not be filed is not filed again."""
+    handles = {}
+    for order, job in map(str.split, sys.stdin):
+        if order == "result":
+            note("result", job=job, value=result(handles[job]))
+            continue
+        # A whole second, because RQ's schedule is no finer.
+        due = math.ceil(time.time() + 0.5) if job.startswith("delayed") else None
+        with noting_errors():
+            handles[job] = file(job, due)
+            note("filed", job=job, due=due)
+
+
+def work(job):
+    """What every job does."""
+    if job.startswith("flaky") and not os.path.exists(job):
+        note("failed", job=job)
+        os.mkdir(job)
+        raise RuntimeError("the first attempt fails")
+    note("ran", job=job)
+    return job.upper()

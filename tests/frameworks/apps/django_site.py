@@ -1,0 +1,12 @@
+"""Django with a cache of django-redis at each node."""
+
+from common import PORTS, url
+from django.conf import settings
+from django.core.cache import caches
+
+OPTIONS = {"BACKEND": "django_redis.cache.RedisCache", "TIMEOUT": 3600}
+settings.configure(CACHES={str(node): {**OPTIONS, "LOCATION": url(node)} for node in PORTS})
+
+
+def cache(node):
+    return caches[str(node)]

@@ -1,0 +1,38 @@
+// BullMQ. Its scripts make up the names of keys as they go.
+
+const assert = require("node:assert");
+const { FlowProducer, Queue, QueueEvents, Worker } = require("bullmq");
+const { LEASE, address, main, noteError, produce, retryStrategy, work } = require("./common");
+
+const connection = { ...address(), retryStrategy };
+
+async function producer() {
+  const queue = new Queue("jobs", { connection }).on("error", noteError);
+  const flows = new FlowProducer({ connection }).on("error", noteError);
+  const events = new QueueEvents("jobs", { connection }).on("error", noteError);
+
+  async function file(name, opts) {
+    if (!name.startsWith("joined")) return queue.add(name, {}, opts);
+    const part = (number) => ({ name: "square", queueName: "jobs", data: { number }, opts });
+    return (await flows.add({ name, queueName: "jobs", opts, children: [1, 2, 3].map(part) })).job;
+  }
+
+  await produce(file, (job) => job.waitUntilFinished(events));
+}
+
+async function run(job) {
+  if (job.name === "square") return job.data.number ** 2;
+  if (job.name.startsWith("joined")) {
+    assert.deepEqual(Object.values(await job.getChildrenValues()).sort(), [1, 4, 9]);
+  }
+  return work(job.name);
+}
+
+function worker() {
+  // Each kill may stall the same job. By default a job fails when it stalls for the second time.
+  const stalls = { lockDuration: LEASE * 1000, stalledInterval: 1000, maxStalledCount: 10 };
+  const waits = { runRetryDelay: 200, drainDelay: 1 };
+  new Worker("jobs", run, { connection, ...stalls, ...waits }).on("error", noteError);
+}
+
+main({ producer, worker });

@@ -1,0 +1,40 @@
+"""Broadcasts: a client at each node sends numbered messages, and a client at each node listens."""
+
+import collections
+import itertools
+
+import pytest
+from trial import NODES
+
+CHANNELS = "broadcast_channels_redis.py"
+APPS = [CHANNELS, "broadcast_ioredis.js", "broadcast_node_redis.js", "broadcast_socket_io.js"]
+
+
+def has_worked(journal, nodes, since):
+    fresh = {(note.node, note.number) for note in journal["sent"] if note.time > since}
+    heard = collections.Counter(
+        (note.sender, note.node) for note in journal["heard"] if (note.sender, note.number) in fresh
+    )
+    return all(heard[pair] >= 2 for pair in itertools.product(nodes, nodes))
+
+
+@pytest.mark.parametrize("app", APPS)
+def test_messages_are_heard_once_and_in_order(app, journal, together):
+    for pair in itertools.product(NODES, NODES):
+        sent = [note.number for note in journal["sent"] if note.node == pair[0]]
+        heard = [note.number for note in journal["heard"] if (note.sender, note.node) == pair]
+        # Published messages are not kept: the death of the node at either end leaves one gap.
+        gaps_max, repeats_max = len(set(pair) & set(together.killed)), 0
+        if app == CHANNELS:
+            # These messages are kept in keys. Any kill may hit the one that is being taken out.
+            gaps_max = repeats_max = len(together.killed)
+
+        distinct = list(dict.fromkeys(heard))
+        assert distinct == sorted(distinct), pair
+        assert len(heard) - len(distinct) <= repeats_max, pair
+        due = [number for number in sent if number <= distinct[-1]]
+        runs = itertools.groupby(due, set(heard).__contains__)
+        gaps = [list(numbers) for was_heard, numbers in runs if not was_heard]
+        assert len(gaps) <= gaps_max, pair
+        if app == CHANNELS:
+            assert sum(map(len, gaps)) <= gaps_max, pair

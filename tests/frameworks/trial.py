@@ -1,0 +1,206 @@
+"""A trial: apps work on three synced nodes, which may be killed meanwhile.
+
+An app is a small program in apps/ that uses one framework. It notes what it does in a journal,
+a file outside the cluster. The tests wait for notes, and judge them at the end.
+"""
+
+import collections
+import contextlib
+import json
+import os
+import pathlib
+import shutil
+import signal
+import subprocess
+import sys
+import time
+import types
+
+import pytest
+from nodes import PARTITIONS, running
+
+APPS = pathlib.Path(__file__).parent / "apps"
+# Every node, in the order in which they are killed. So every partition loses its leader.
+NODES = (2, 3, 1)
+PATIENCE = 60.0
+
+
+def can_run(app):
+    return app.endswith(".py") or bool(shutil.which("node") and shutil.which("npm"))
+
+
+def need(app):
+    if not can_run(app):
+        pytest.skip("SKIPPED: no node and npm")
+
+
+class Journal:
+    """The notes of all processes of one app: `journal["ran"]` lists those of one event."""
+
+    def __init__(self, path):
+        path.touch()
+        self.path = path
+        self.offset = 0
+        self.notes = collections.defaultdict(list)
+
+    def __getitem__(self, event):
+        with self.path.open("rb") as file:
+            file.seek(self.offset)
+            *lines, _unfinished = file.read().split(b"\n")
+        for line in lines:
+            self.offset += len(line) + 1
+            note = types.SimpleNamespace(**json.loads(line))
+            self.notes[note.event].append(note)
+        return list(self.notes[event])
+
+
+class Program:
+    """A process of an app, with its children."""
+
+    def __init__(self, trial, app, role, node):
+        self.name = f"{app}-{role}-{node}"
+        self.role = role
+        self.node = node
+        self.log = trial.folder / f"{self.name}.log"
+        self.command = [sys.executable if app.endswith(".py") else "node", APPS / app, role]
+        self.environment = os.environ | {
+            "APP_PORTS": json.dumps(trial.cluster.client_ports),
+            "APP_NODE": str(node),
+            "APP_JOURNAL": str(trial.journal(app).path),
+            "APP_KILLS": json.dumps(trial.kills),
+        }
+        self.start()
+
+    def start(self):
+        with self.log.open("ab") as log:
+            self.process = subprocess.Popen(
+                self.command, env=self.environment, cwd=self.log.parent, process_group=0,
+                stdin=subprocess.PIPE, stdout=log, stderr=log, bufsize=0,
+            )
+
+    def tell(self, order, job):
+        self.process.stdin.write(f"{order} {job}\n".encode())
+
+    def has_ended(self):
+        return self.process.poll() is not None
+
+    def kill(self):
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.wait()
+        self.process.stdin.close()
+
+
+class Trial:
+    """A cluster, the programs that use it, and their supervisor."""
+
+    def __init__(self, cluster, folder, kills):
+        self.cluster = cluster
+        self.folder = folder
+        self.kills = kills
+        self.killed = []
+        self.programs = []
+        self.journals = {}
+
+    def journal(self, app):
+        if app not in self.journals:
+            self.journals[app] = Journal(self.folder / f"{app}.journal")
+        return self.journals[app]
+
+    def start(self, app, role="clients", node=1):
+        self.programs.append(Program(self, app, role, node))
+        return self.programs[-1]
+
+    def finish(self, program):
+        """Closes a program's input, which tells it to finish, and waits for its success."""
+        program.process.stdin.close()
+        assert program.process.wait(PATIENCE) == 0, f"{program.name} failed"
+        self.programs.remove(program)
+
+    def stop(self, *workers):
+        """Stops workers as a supervisor does."""
+        for worker in workers:
+            worker.process.terminate()
+        for worker in workers:
+            worker.process.wait(PATIENCE)
+            worker.kill()
+            self.programs.remove(worker)
+
+    def wait(self, what, condition):
+        deadline = time.monotonic() + PATIENCE
+        while not condition():
+            assert time.monotonic() < deadline, f"not in time: {what}"
+            self.supervise()
+            time.sleep(0.05)
+
+    def supervise(self):
+        """Starts workers again that have died of a kill. Nothing else may end."""
+        for node, process in self.cluster.processes.items():
+            assert process.poll() is None, f"node {node} ended by itself"
+        for program in filter(Program.has_ended, self.programs):
+            assert self.killed and program.role == "worker", f"{program.name} ended"
+            if program.node in self.cluster.processes:
+                print(f"restarting {program.name} after the kills of nodes {self.killed}")
+                program.kill()
+                program.start()
+
+    @contextlib.contextmanager
+    def without(self, node):
+        """Kills a node that leads partitions. It comes back when the others have taken them."""
+        cluster = self.cluster
+        self.wait(f"node {node} leads", lambda: cluster.leads(node))
+        cluster.kill(node)
+        self.killed.append(node)
+        yield
+        self.wait(
+            f"the others lead in place of node {node}",
+            lambda: set(range(PARTITIONS)) <= set().union(*map(cluster.leads, cluster.processes)),
+        )
+        cluster.start(node)
+        cluster.wait_ready()
+
+
+@contextlib.contextmanager
+def begin(folder, kills):
+    """A trial on a new cluster. Its journals and logs stay in `folder`."""
+    with running(replicas=3, durability="sync") as cluster:
+        trial = Trial(cluster, folder, kills)
+        try:
+            yield trial
+            assert trial.killed == (list(NODES) if kills else [])
+        finally:
+            for program in trial.programs:
+                program.kill()
+            for log in sorted(folder.glob("*.log")):
+                print(f"--- {log}\n{log.read_text(errors='replace')[-3000:]}")
+            for app, journal in trial.journals.items():
+                errors = collections.Counter(note.text for note in journal["error"])
+                print(f"--- errors of {app}: {errors.most_common(10)}")
+
+
+def run_together(folder, kills, apps, has_worked):
+    """Runs apps that have a busy client at every node.
+
+    `has_worked(journal, nodes, since)` tells whether an app's clients at these nodes have got on.
+    They have to before each kill, while the node is dead, and when it is back.
+    """
+    with begin(folder, kills) as trial:
+
+        def see_work():
+            nodes, since = set(trial.cluster.processes), time.time()
+            for app in apps:
+                trial.wait(
+                    f"{app} works at nodes {nodes}",
+                    lambda: has_worked(trial.journal(app), nodes, since),
+                )
+
+        programs = [trial.start(app) for app in apps]
+        see_work()
+        for node in NODES if kills else ():
+            with trial.without(node):
+                see_work()
+            see_work()
+        see_work()
+        for program in programs:
+            trial.finish(program)
+    return trial

@@ -1,0 +1,32 @@
+#!/usr/bin/env bash
+# Installs the packages that a folder of tests/ pins, unless they are there already.
+#
+#   tests/install.sh frameworks    makes target/frameworks/venv and target/frameworks/node_modules
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+from=tests/${1:?usage: tests/install.sh clients|frameworks}
+into=${CARGO_TARGET_DIR:-target}/$1
+python=${PYTHON:-python3}
+
+is_installed() { [[ -f $1/wanted && $(<"$1/wanted") == "$wanted" ]]; }
+
+wanted=$(cat "$from/requirements.txt" && "$python" --version)
+if [[ ! -x $into/venv/bin/python ]] || ! is_installed "$into/venv"; then
+    "$python" -m venv --clear "$into/venv"
+    "$into/venv/bin/python" -m pip install --quiet --disable-pip-version-check \
+        --requirement "$from/requirements.txt"
+    printf '%s\n' "$wanted" >"$into/venv/wanted"
+fi
+
+[[ -f $from/package.json ]] || exit 0
+if ! command -v node >/dev/null || ! command -v npm >/dev/null; then
+    echo "SKIPPED: the packages for Node.js, because node or npm is not installed" >&2
+    exit 0
+fi
+wanted=$(cksum "$from"/package*.json && node --version)
+if ! is_installed "$into/node_modules"; then
+    cp "$from"/package*.json "$into"
+    (cd "$into" && npm ci --ignore-scripts --no-audit --no-fund --no-update-notifier)
+    printf '%s\n' "$wanted" >"$into/node_modules/wanted"
+fi
