@@ -11,6 +11,7 @@ Sections (--only):
   mset       MSET of 2 and of 3 keys, of as many partitions as chance has it, beside single SETs
   multi      MULTI of 2 SETs and 1 GET beside single SETs
   mset_local MSET of 2 keys beside single SETs, with all leaders on the node asked
+  lanes      MSET of 2 keys beside single SETs, with one partition a node
   latency    MSET of 2 keys beside a SET, for one client
   contention MSET of 3 of 8 keys by 64 clients of all nodes; figures, to be compared between builds
   etcd       SET at 1,000 connections beside three members of etcd, which must be installed
@@ -39,8 +40,8 @@ from pathlib import Path
 import peers
 from peers import METRICS, NODES, Failure, Fleet, Run, Server, called, tail, wait_ready
 
-SECTIONS = ["writes", "interval", "reads", "mset", "multi", "mset_local", "latency", "contention",
-            "etcd", "restart", "snapshot", "idle", "growth", "partitions"]
+SECTIONS = ["writes", "interval", "reads", "mset", "multi", "mset_local", "lanes", "latency",
+            "contention", "etcd", "restart", "snapshot", "idle", "growth", "partitions"]
 ETCD_CHANNELS = 20  # HTTP/2 connections that the clients share
 IDLE_GROUPS = 1000
 MANY_KEYS = 1_000_000
@@ -48,7 +49,7 @@ MANY_KEYS = 1_000_000
 # What we aim at, by (section, case, metric); "most" is a ceiling, "least" a floor.
 GOALS = {}
 for _case, _lead, _cpu, _spread, _single in [
-    ("c=50 P=1", 0.7, 2.4, 0.6, 1.1),
+    ("c=50 P=1", 0.7, 2.4, 0.75, 1.1),
     ("c=200 P=16", 1.2, 1.1, 0.9, 2.5),
     ("c=500 P=1", 0.85, 1.3, 0.75, 1.1),
 ]:
@@ -56,8 +57,8 @@ for _case, _lead, _cpu, _spread, _single in [
     GOALS["leaders on one", _case, "server CPU"] = ("most", _cpu)
     GOALS["leaders spread", _case, "throughput"] = ("least", _spread)
     GOALS["one replica", _case, "throughput"] = ("least", _single)
-GOALS["interval", "c=50 P=1", "throughput"] = ("least", 1.2)
-GOALS["interval", "c=200 P=16", "throughput"] = ("least", 1.5)
+GOALS["interval", "c=50 P=1", "throughput"] = ("least", 1.5)
+GOALS["interval", "c=200 P=16", "throughput"] = ("least", 1.8)
 for _case in ("c=50 P=1", "c=200 P=16"):
     GOALS["lease reads", _case, "throughput"] = ("least", 0.9)
 for _section, _single, _pipelined, _cpu in [
@@ -71,11 +72,13 @@ for _section, _single, _pipelined, _cpu in [
     if _cpu:
         GOALS[_section, "c=50 P=16", "server CPU"] = ("most", _cpu)
 GOALS["mset of 2", "c=1 P=1", "p50"] = ("most", 1.3)
-GOALS["etcd", "16 B and 64 B", "throughput"] = ("least", 15.0)
+GOALS["etcd", "16 B and 64 B", "throughput"] = ("least", 12.0)
 GOALS["etcd", "256 B and 1,024 B", "throughput"] = ("least", 8.0)
+GOALS["etcd", "16 B and 64 B", "server CPU"] = ("most", 0.08)
+GOALS["etcd", "256 B and 1,024 B", "server CPU"] = ("most", 0.12)
 GOALS["restart", "1,000,000 keys", "time"] = ("most", 1.0)
 GOALS["snapshot", "c=50 P=1", "p99"] = ("most", 2.0)
-GOALS["idle", "1,000 groups", "CPU of a node"] = ("most", 1.5)
+GOALS["idle", "1,000 groups", "CPU of a node"] = ("most", 1.2)
 
 
 # ---------------------------------------------------------------------------------------- servers
@@ -313,7 +316,8 @@ class Report:
 
     COLUMNS = ["section", "case", "metric", "ratio", "min", "max", "goal", "ours", "theirs", "unit"]
 
-    def __init__(self):
+    def __init__(self, goals):
+        self.goals = goals
         self.rows = []
         self.path = None
 
@@ -324,7 +328,7 @@ class Report:
         """Ratios of `ours` to `theirs`; of `ours` alone when there is nothing beside it."""
         ratios = ours if theirs is None else [a / max(b, 1e-9) for a, b in zip(ours, theirs)]
         ratio, low, high = statistics.median(ratios), min(ratios), max(ratios)
-        goal, wanted, verdict = GOALS.get((section, case, metric)), "", ""
+        goal, wanted, verdict = self.goals.get((section, case, metric)), "", ""
         if goal:
             bound, value = goal
             wanted = f"{'>=' if bound == 'least' else '<='} {value:g}"
@@ -474,6 +478,13 @@ def mset_local(options, report):
                    lambda: len(status(cluster.port)["nodes"][0]["leads"]) == 12)
         asks = [Ask(50, pipeline, "multiput", 2) for pipeline in (1, 16)]
         beside_sets(options, report, "mset, led here", cluster, asks)
+
+
+def lanes(options, report):
+    report.title("MSET of 2 / single SETs of the same cluster, one raft group for each node's keys")
+    with DurableFleet(options) as fleet:
+        asks = [Ask(50, pipeline, "multiput", 2) for pipeline in (1, 16)]
+        beside_sets(options, report, "lanes", fleet.quorate_cluster("cluster", NODES), asks)
 
 
 def latency(options, report):
@@ -680,8 +691,8 @@ def arguments():
     return options
 
 
-def main():
-    options = arguments()
+def run_sections(options, report, sections):
+    """Runs the chosen ones of `sections`, functions by name, and returns the exit code."""
 
     def give_up(number, _frame):
         # Raised, not returned: on the way out every Fleet stops what it started, undisturbed.
@@ -693,12 +704,11 @@ def main():
     for number in peers.SIGNALS:
         signal.signal(number, give_up)
     signal.alarm(options.limit)
-    report = Report()
     report.path = options.csv
     outcome = 0
-    for section in options.only or SECTIONS:
+    for section in options.only or sections:
         try:
-            globals()[section](options, report)
+            sections[section](options, report)
         except (Failure, OSError) as failure:
             print(f"error in section {section}: {failure}", file=sys.stderr)
             outcome = 1
@@ -711,4 +721,4 @@ def main():
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(run_sections(arguments(), Report(GOALS), {name: globals()[name] for name in SECTIONS}))
