@@ -200,6 +200,7 @@ impl Machine for Redis {
     }
 
     fn growth(op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
+        let op = &effects::growing_command(op).unwrap_or(*op);
         let reach = match spec::by_code(op.head.code) {
             Some((spec, _)) if spec.name == "setrange" => strings::reach(op.args),
             Some((spec, _)) if matches!(spec.name, "setbit" | "bitfield") => bits::reach(op.args),
@@ -216,6 +217,9 @@ impl Machine for Redis {
     fn stretches(op: &Op<'_>) -> usize {
         match spec::by_code(op.head.code) {
             Some((spec, _)) if spec.flags & spec::STRETCHES != 0 => bytes_stretched(spec, op.args),
+            _ if op.head.code == effects::GROWING_EFFECT => {
+                effects::growing_command(op).map_or(0, |command| Redis::stretches(&command))
+            }
             _ => 0,
         }
     }

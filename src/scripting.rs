@@ -35,14 +35,21 @@ use crate::lua::{Interpreter, Interrupted, Invocation, LibraryInfo, ScriptFlags,
 use crate::store::collection::Thresholds;
 use crate::store::tables::KeyHasher;
 use smallvec::SmallVec;
+use std::time::Duration;
 
 /// The longest script or library: it is compiled in one turn of an arbiter.
 pub const SOURCE_BYTES_MAX: usize = 1 << 20;
+
+const TOO_DEAR: &[u8] =
+    b"ERR the script's writes would keep every replica busy for seconds: it had no effect";
 
 /// What a run needs of the thread that it is on.
 pub trait Surroundings {
     /// Whether the run has had its time. `is_guessing`: it only goes on to learn which keys it needs.
     fn is_late(&mut self, is_guessing: bool) -> bool;
+
+    /// For how long the thread has worked on scripts, since some moment before the run.
+    fn elapsed(&self) -> Duration;
 
     /// Answers a command that is about the node and not about keys. `PUBLISH` only counts the subscribers.
     fn answer(&mut self, spec: &'static Spec, argv: Argv<'_>, reply: &mut Reply<'_>);
@@ -97,12 +104,17 @@ impl Evaluator {
         self.workspace.set_thresholds(thresholds);
     }
 
-    /// Compiles a script.
+    /// Compiles a script before that `is_late`.
     ///
     /// # Errors
     /// What its client is told.
-    pub fn compile(&mut self, sha: Sha, source: &[u8]) -> Result<ScriptFlags, Vec<u8>> {
-        self.interpreter.load_script(sha, admitted(source)?)
+    pub fn compile(
+        &mut self,
+        sha: Sha,
+        source: &[u8],
+        is_late: &dyn Fn() -> bool,
+    ) -> Result<ScriptFlags, Vec<u8>> {
+        self.interpreter.load_script(sha, admitted(source)?, is_late)
     }
 
     /// Compiles a library, and has it register its functions before that `is_late`.
@@ -148,7 +160,7 @@ impl Evaluator {
         if ran == Err(Interrupted::NotLoaded) && Sha::of(text) == call.sha {
             let compiled = match function {
                 Some(_) => interpreter.reload_library(call.sha, text),
-                None => interpreter.load_script(call.sha, text).map(drop),
+                None => interpreter.load_script(call.sha, text, &|| false).map(drop),
             };
             if let Err(error) = compiled {
                 return self.fail(&error, out);
@@ -156,6 +168,11 @@ impl Evaluator {
             ran = interpreter.run(&asked, &mut host, out);
         }
         let (unfinished, notices) = host.end();
+        if ran.is_ok() && !source.is_guessing() && !workspace.condense(&place) {
+            out.truncate(begun);
+            workspace.clear();
+            return self.fail(TOO_DEAR, out);
+        }
         let Err(interrupted) = ran else {
             call::enclose(&notices, out, begun);
             return Ok(());

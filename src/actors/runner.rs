@@ -7,11 +7,16 @@ use crate::command::argv::{Argv, ArgvBuf};
 use crate::command::latency;
 use crate::command::reply::Reply;
 use crate::command::spec::Spec;
+use crate::ids::PartitionId;
 use crate::scripting::call::{CallKind, ScriptCall};
 use crate::scripting::job::{Job, JobNeeds};
 use crate::scripting::{Evaluator, Surroundings};
 use crate::store::collection::Thresholds;
+use crate::txn::coordinator::Showing;
+use crate::txn::protocol::Share;
 use actix::{Actor, Addr, Context, Handler, Message};
+use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -72,6 +77,8 @@ pub enum RunnerNews {
     Begun,
     /// It waits for the reply to a command about the node; in RESP3 if that is said.
     Asks(&'static Spec, ArgvBuf, bool, SyncSender<Vec<u8>>),
+    /// It waits for these keys to be locked and shown.
+    Lacks(BTreeMap<PartitionId, Share>, SyncSender<Vec<Showing>>),
     /// It has ended, or has had its time.
     Ended(Box<Job>, JobNeeds),
 }
@@ -120,8 +127,15 @@ impl Handler<RunLong> for Runner {
         self.running.send_replace(Some(running.clone()));
         self.evaluator.set_thresholds(thresholds);
         let place = job.place();
-        let mut around = Apart { running: &running, until: running.since + left, news: &news };
-        let mut needs = job.run(&mut self.evaluator, &mut around, 1);
+        let waited = Cell::new(Duration::ZERO);
+        let mut around =
+            Apart { running: &running, waited: &waited, until: running.since + left, news: &news };
+        let mut fetch = |shares| {
+            let ((tell, told), since) = (sync_channel(1), Instant::now());
+            news.send(RunnerNews::Lacks(shares, tell)).ok()?;
+            told.recv().ok().inspect(|_| waited.set(waited.get() + since.elapsed()))
+        };
+        let mut needs = job.run(&mut self.evaluator, &mut around, Some(&mut fetch));
         self.running.send_replace(None);
         if running.is_killed.load(Ordering::Relaxed) && job.place() == place {
             job.stop("ERR Script killed by user with SCRIPT KILL... It had no effect.".into());
@@ -137,6 +151,8 @@ impl Handler<RunLong> for Runner {
 /// The surroundings of a run on this thread.
 struct Apart<'a> {
     running: &'a Running,
+    /// For keys.
+    waited: &'a Cell<Duration>,
     until: Instant,
     news: &'a mpsc::UnboundedSender<RunnerNews>,
 }
@@ -148,6 +164,10 @@ impl Surroundings for Apart<'_> {
             self.until = self.until.min(now + GUESS.max(now - self.running.since));
         }
         now >= self.until || self.running.is_killed.load(Ordering::Relaxed) || self.news.is_closed()
+    }
+
+    fn elapsed(&self) -> Duration {
+        self.running.since.elapsed().saturating_sub(self.waited.get())
     }
 
     fn answer(&mut self, spec: &'static Spec, argv: Argv<'_>, reply: &mut Reply<'_>) {

@@ -159,7 +159,7 @@ pub const EFFORT_TOGETHER_MAX: usize = 128 << 20;
 pub const ELEMENTS_TOGETHER_MAX: usize = if cfg!(test) { 1 << 10 } else { 1 << 24 };
 
 /// What operations that are run together go through and make, in bytes of values.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Effort {
     total: usize,
     greatest: usize,

@@ -84,6 +84,12 @@ fn read(args: Args<'_>) -> Option<(Millis, OpCode, Args<'_>)> {
     (is_command || code == STATE).then(|| (Millis(u64::from_le_bytes(*stamp)), code, args.tail(1)))
 }
 
+/// The command of an effect that needs memory.
+pub(super) fn growing_command<'a>(effect: &Op<'a>) -> Option<Op<'a>> {
+    let (_, code, args) = (effect.head.code == GROWING_EFFECT).then(|| read(effect.args))??;
+    Some(Op { head: OpHead { code, ..effect.head }, args })
+}
+
 fn read_state(table: TableIndex, args: Args<'_>) -> Option<KeyState> {
     let mut held = None;
     if let Some((encoding, content)) = args.get(3).split_first() {

@@ -4,16 +4,18 @@
 //! original. What is written is noted as [`effects`], each for one partition. Nothing outside the workspace
 //! changes, so a run that is given up leaves no trace.
 
+mod replay;
 mod several;
 mod whole;
 
+pub use self::replay::{REPLAY_MAX, REPLAY_SHORT, ReplayTime};
 use super::argv::Argv;
 use super::effects::{self, EFFECT, GROWING_EFFECT};
 use super::plan::{self, Placing, Plan};
 use super::reply::Reply;
-use super::spec::{DENYOOM, GOES_THROUGH, STRETCHES, Spec};
+use super::spec::{DENYOOM, STRETCHES, Spec};
 use super::{Redis, refusal_text};
-use crate::batch::machine::{Effort, Machine, Scope, effort_of};
+use crate::batch::machine::{Effort, Machine, Scope};
 use crate::batch::refusal::Refusal;
 use crate::batch::source::KeySource;
 use crate::batch::{Batch, Op, OpCode};
@@ -57,7 +59,10 @@ pub struct Workspace {
     /// The code of the effects. As in Redis, the first write decides whether the script needs memory.
     kind: Option<OpCode>,
     emptied: [bool; TABLES],
+    /// What commands have stretched values by, and the sum of that in bytes.
     effort: Effort,
+    grown: usize,
+    replay: ReplayTime,
     /// Bytes of the copies when they were made, and how many the script may add, or note as effects.
     copied_bytes: usize,
     bytes_max: usize,
@@ -93,6 +98,8 @@ impl Workspace {
             kind: None,
             emptied: [false; TABLES],
             effort: Effort::default(),
+            grown: 0,
+            replay: ReplayTime::default(),
             copied_bytes: 0,
             bytes_max,
             dice: 0,
@@ -192,17 +199,15 @@ impl Workspace {
         reply: &mut Vec<u8>,
     ) -> Result<bool, Obstacle> {
         let (access, begun) = (spec.access(), reply.len());
-        if access == Access::Write && spec.flags & (STRETCHES | GOES_THROUGH) != 0 {
-            let scratch = &self.scratch;
-            let held =
-                |table, key: &[u8]| scratch.value_bytes(table, scratch.hasher().hash(key), key);
-            // Every replica does all of it again, in one turn.
-            self.effort.add(effort_of::<Redis>(op, held)).map_err(|_| Obstacle::TooMuch)?;
-            let growth = Redis::growth(op, &mut || held(op.head.table, op.args.get(0)));
-            if growth > room && self.kind == Some(GROWING_EFFECT) {
+        if access == Access::Write && spec.flags & STRETCHES != 0 {
+            let held = self.scratch.value_bytes(op.head.table, op.head.hash, op.args.get(0));
+            let growth = Redis::growth(op, &mut || held);
+            if growth > room.saturating_sub(self.grown) && self.kind == Some(GROWING_EFFECT) {
                 Redis::refuse(&Refusal::Full, reply);
                 return Ok(false);
             }
+            self.effort.add(growth).map_err(|_| Obstacle::TooMuch)?;
+            self.grown = self.grown.saturating_add(growth);
         }
         self.scratch.begin(stamp, access);
         Redis::run(op, &mut self.scratch, stamp, reply);
@@ -263,6 +268,11 @@ impl Workspace {
         &self.effects
     }
 
+    /// Bytes by which it has stretched values, beyond those of its effects.
+    pub fn grown(&self) -> usize {
+        self.grown
+    }
+
     /// The tables that it has emptied.
     pub fn emptied(&self) -> impl Iterator<Item = TableIndex> {
         TableIndex::all().filter(|table| self.emptied[table.index()])
@@ -294,6 +304,7 @@ impl Workspace {
         }
         self.drop_copies();
         self.effects.clear();
+        (self.grown, self.replay) = (0, ReplayTime::default());
         (self.emptied, self.effort, self.copied_bytes) = ([false; TABLES], Effort::default(), 0);
     }
 }

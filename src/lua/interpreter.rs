@@ -20,10 +20,11 @@ const GARBAGE_BYTES_MAX: usize = 4 << 20;
 /// After so many runs with a stride this short, a collection lets the stride grow again.
 const SHORT_STRIDE: usize = 128;
 const SHORT_STRIDE_RUNS_MAX: usize = 1024;
-/// The words that chain jumps. Lua's compiler takes quadratic time for a chain, and a load has no
-/// host to stop it.
+/// The words that chain jumps. Lua's compiler takes quadratic time for a chain.
 const JUMP_WORDS: [&[u8]; 4] = [b"and", b"or", b"elseif", b"break"];
 const JUMP_WORDS_MAX: usize = 10_000;
+/// No text of this length takes long to compile, so a busy machine does not have it refused.
+const UNTIMED_BYTES_MAX: usize = 64 << 10;
 
 const NO_MEMORY: &[u8] = b"not enough memory";
 
@@ -64,10 +65,15 @@ impl Interpreter {
         Interpreter { memory_max, runtime: None }
     }
 
-    /// Compiles a script. An error is the line of a reply, without `-` and CRLF.
-    pub fn load_script(&mut self, sha: Sha, source: &[u8]) -> Result<ScriptFlags, Vec<u8>> {
+    /// Compiles a script, unless that `is_late`. An error is the line of a reply, without `-` and CRLF.
+    pub fn load_script(
+        &mut self,
+        sha: Sha,
+        source: &[u8],
+        is_late: &dyn Fn() -> bool,
+    ) -> Result<ScriptFlags, Vec<u8>> {
         let (flags, body) = shebang::of_script(source).map_err(|why| error_line(&why))?;
-        self.load(sha, body, false).map(|()| flags)
+        self.load(sha, body, false, is_late).map(|()| flags)
     }
 
     /// Compiles a library and runs its top level, until that `is_late`. An error is as for a script.
@@ -83,13 +89,13 @@ impl Interpreter {
         if functions.is_empty() {
             return Err(b"ERR No functions registered".into());
         }
-        self.load(sha, body, true).map(|()| LibraryInfo { name, functions })
+        self.load(sha, body, true, &|| false).map(|()| LibraryInfo { name, functions })
     }
 
     /// Compiles a library whose functions were listed before.
     pub fn reload_library(&mut self, sha: Sha, source: &[u8]) -> Result<(), Vec<u8>> {
         let (_, body) = shebang::of_library(source).map_err(|why| error_line(&why))?;
-        self.load(sha, body, true)
+        self.load(sha, body, true, &|| false)
     }
 
     /// Runs a script or a function and appends its reply, which may be an error.
@@ -136,9 +142,15 @@ impl Interpreter {
         self.runtime.as_ref().map_or(0, |runtime| runtime.state.budget().used())
     }
 
-    fn load(&mut self, sha: Sha, body: &[u8], is_library: bool) -> Result<(), Vec<u8>> {
+    fn load(
+        &mut self,
+        sha: Sha,
+        body: &[u8],
+        is_library: bool,
+        is_late: &dyn Fn() -> bool,
+    ) -> Result<(), Vec<u8>> {
         let runtime = self.runtime.get_or_insert_with(LuaRuntime::new);
-        let loaded = runtime.load(sha, body, is_library, self.memory_max);
+        let loaded = runtime.load(sha, body, is_library, self.memory_max, is_late);
         self.clean_up();
         loaded.map(|_| ())
     }
@@ -180,6 +192,7 @@ impl LuaRuntime {
         body: &[u8],
         is_library: bool,
         memory_max: usize,
+        is_late: &dyn Fn() -> bool,
     ) -> Result<CompiledChunk, Vec<u8>> {
         if let Some(chunk) = self.chunks.get(&sha) {
             return Ok(*chunk);
@@ -193,11 +206,17 @@ impl LuaRuntime {
         if words.filter(|word| JUMP_WORDS.contains(word)).nth(JUMP_WORDS_MAX).is_some() {
             return Err([preface, b"too many conditions"].concat());
         }
-        self.state.enter(None, memory_max, |lua| {
+        let is_late = &|| body.len() > UNTIMED_BYTES_MAX && is_late();
+        let mut host = LoadingHost { polls_left: usize::MAX, is_late };
+        self.state.enter(Some(&mut host), memory_max, |lua| {
             let before = lua.budget().requested();
             lua.push_fixture(Fixture::Chunks);
             if lua.weigh(body.len()).and_then(|()| lua.compile(body, name)).is_err() {
-                let why = lua.alive().ok().and_then(|()| lua.bytes(-1)).unwrap_or(NO_MEMORY);
+                let why = match lua.budget().ended() {
+                    None => lua.bytes(-1).unwrap_or(NO_MEMORY),
+                    Some(Interrupted::Stopped) => b"timeout",
+                    Some(_) => NO_MEMORY,
+                };
                 return Err(error_line(&[preface, why].concat()));
             }
             let bytes = lua.budget().requested().wrapping_sub(before).max(body.len());
@@ -228,18 +247,22 @@ impl LuaRuntime {
         memory_max: usize,
         is_late: &dyn Fn() -> bool,
     ) -> Result<Vec<FunctionInfo>, Vec<u8>> {
-        let chunk = self.load(sha, body, true, memory_max)?;
-        self.state.enter(Some(&mut LoadingHost { polls: 0, is_late }), memory_max, |lua| {
-            push_chunk(lua, chunk);
-            library::list(lua).map_err(|_| {
-                let why = match lua.budget().ended() {
-                    None => error_text(lua),
-                    Some(Interrupted::Stopped) => b"ERR FUNCTION LOAD timeout".into(),
-                    Some(_) => [b"ERR ", NO_MEMORY].concat(),
-                };
-                error_line(&[b"ERR Error registering functions: ", &why[..]].concat())
-            })
-        })
+        let chunk = self.load(sha, body, true, memory_max, is_late)?;
+        self.state.enter(
+            Some(&mut LoadingHost { polls_left: library::LOAD_POLLS_MAX, is_late }),
+            memory_max,
+            |lua| {
+                push_chunk(lua, chunk);
+                library::list(lua).map_err(|_| {
+                    let why = match lua.budget().ended() {
+                        None => error_text(lua),
+                        Some(Interrupted::Stopped) => b"ERR FUNCTION LOAD timeout".into(),
+                        Some(_) => [b"ERR ", NO_MEMORY].concat(),
+                    };
+                    error_line(&[b"ERR Error registering functions: ", &why[..]].concat())
+                })
+            },
+        )
     }
 
     /// Frees all that earlier runs left.

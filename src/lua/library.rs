@@ -17,7 +17,7 @@ pub(super) const BAD_NAME: &str = "Library names can only contain letters, numbe
     underscores(_) and must be at least one character long";
 
 /// The polls that a top level may take: some 50 ms, and less if it makes large values.
-const LOAD_POLLS_MAX: usize = 2000;
+pub(super) const LOAD_POLLS_MAX: usize = 2000;
 
 /// What `redis.register_function` does.
 #[derive(Debug, Default)]
@@ -37,10 +37,10 @@ impl Registration {
     }
 }
 
-/// The host of FUNCTION LOAD. It counts polls, so a load ends alike on fast and slow machines. A few
+/// The host of a load. It counts polls, so a load ends alike on fast and slow machines. A few
 /// instructions take far longer than they count for, so the caller's clock has a say too.
 pub(super) struct LoadingHost<'a> {
-    pub polls: usize,
+    pub polls_left: usize,
     pub is_late: &'a dyn Fn() -> bool,
 }
 
@@ -56,8 +56,8 @@ impl Host for LoadingHost<'_> {
     fn log(&mut self, _: u8, _: &[u8]) {}
 
     fn poll(&mut self) -> Result<(), Stop> {
-        self.polls += 1;
-        if self.polls > LOAD_POLLS_MAX || (self.is_late)() { Err(Stop) } else { Ok(()) }
+        self.polls_left = self.polls_left.checked_sub(1).ok_or(Stop)?;
+        if (self.is_late)() { Err(Stop) } else { Ok(()) }
     }
 }
 

@@ -46,7 +46,7 @@ fn run_loaded(lua: &mut Interpreter, source: &str, polls: usize) -> Result<Strin
 }
 
 fn run(lua: &mut Interpreter, source: &str, polls: usize) -> Result<String, Interrupted> {
-    lua.load_script(Sha::of(source.as_bytes()), source.as_bytes()).unwrap();
+    lua.load_script(Sha::of(source.as_bytes()), source.as_bytes(), &|| false).unwrap();
     run_loaded(lua, source, polls)
 }
 
@@ -78,7 +78,9 @@ fn a_digest_is_read_in_any_case() {
 
 #[test]
 fn a_shebang_declares_flags() {
-    let load = |source: &[u8]| Interpreter::new(MEMORY_MAX).load_script(Sha::of(source), source);
+    let load = |source: &[u8]| {
+        Interpreter::new(MEMORY_MAX).load_script(Sha::of(source), source, &|| false)
+    };
     assert_eq!(load(b"return 1"), Ok(ScriptFlags::default()));
     assert_eq!(load(b"#!lua\n"), Ok(ScriptFlags::DECLARED));
     let flags = load(b"#!lua flags=allow-oom,no-writes\n").unwrap();
@@ -249,6 +251,15 @@ fn a_library_keeps_nothing_between_calls() {
     let endless = b"#!lua name=endless\nwhile true do end";
     let error = lua.load_library(Sha::of(endless), endless, &|| false).unwrap_err();
     assert!(error.ends_with(b"FUNCTION LOAD timeout"));
+}
+
+#[test]
+fn a_long_text_is_compiled_only_while_there_is_time() {
+    let (mut lua, source) = (Interpreter::new(MEMORY_MAX), "do end ".repeat(10_000).into_bytes());
+    assert!(
+        lua.load_script(Sha::of(&source), &source, &|| true).unwrap_err().ends_with(b"timeout")
+    );
+    assert!(lua.load_script(Sha::of(&source), &source, &|| false).is_ok());
 }
 
 #[test]

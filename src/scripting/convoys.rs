@@ -72,6 +72,18 @@ impl Habits {
         self.known.insert(of, (keys, usual));
     }
 
+    /// Whether any of these calls is expected to use keys that it does not declare.
+    pub fn expects_more(&self, calls: &CallList) -> bool {
+        calls.ops().iter().any(|op| self.keys(&op).count() > ScriptCall::declared(&op).count())
+    }
+
+    /// Expects nothing of these calls any more.
+    pub fn forget(&mut self, calls: &CallList) {
+        for caller in calls.ops().iter().filter_map(|op| Caller::of(&op)) {
+            self.known.remove(&caller);
+        }
+    }
+
     /// The keys that a call declares, and those that it is expected to use.
     pub fn keys<'a>(&'a self, op: &Op<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let known = Caller::of(op).and_then(|caller| self.known.get(&caller));

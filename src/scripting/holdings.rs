@@ -14,6 +14,25 @@ use crate::txn::protocol::{Claim, Granule, Share};
 use hashbrown::HashTable;
 use std::collections::BTreeMap;
 
+/// Keys that were shown within so many milliseconds are of one moment, unless one has expired in between.
+const MOMENT_MS: u64 = 50;
+
+/// Has keys locked and shown while a run waits. None if the run is to be given up.
+pub type KeyFetch<'a> = dyn FnMut(BTreeMap<PartitionId, Share>) -> Option<Vec<Showing>> + 'a;
+
+/// What a run does about a key that is lacking.
+pub(super) enum OnLack<'a, 'f> {
+    /// It goes on as if the key were empty.
+    Guess,
+    /// It ends.
+    End,
+    /// It waits for the key.
+    Fetch(&'a mut KeyFetch<'f>),
+}
+
+/// Holdings as one run uses them.
+pub(super) struct HeldSource<'a, 'f>(pub &'a mut Holdings, pub OnLack<'a, 'f>);
+
 /// What one attempt of a transaction was shown.
 #[derive(Clone, Debug)]
 pub(super) struct Holdings {
@@ -33,6 +52,10 @@ pub(super) struct Holdings {
     emptied: [bool; TABLES],
     lacks: BTreeMap<PartitionId, Share>,
     latest: Millis,
+    /// By the monotonic clock: when the first and the last keys were shown, and when the first one expires.
+    first_heard: u64,
+    last_heard: u64,
+    first_due: u64,
     /// Bytes of the keys' names, and how many there may be.
     name_bytes: usize,
     bytes_max: usize,
@@ -72,6 +95,9 @@ impl Holdings {
             emptied: [false; TABLES],
             lacks: BTreeMap::new(),
             latest: Millis(0),
+            first_heard: u64::MAX,
+            last_heard: 0,
+            first_due: u64::MAX,
             name_bytes: 0,
             bytes_max,
             opened: Vec::new(),
@@ -85,7 +111,9 @@ impl Holdings {
 
     /// Takes what a partition shows of what was lacking.
     pub(super) fn take(&mut self, showing: Showing) {
-        let Showing { partition, is_whole, stamp, images, replies } = showing;
+        let Showing { partition, is_whole, stamp, heard, images, replies } = showing;
+        (self.first_heard, self.last_heard) =
+            (self.first_heard.min(heard), self.last_heard.max(heard));
         self.latest = self.latest.max(stamp);
         if is_whole {
             self.whole.insert(partition, stamp);
@@ -99,12 +127,28 @@ impl Holdings {
             if self.find(key).is_some() {
                 continue;
             }
+            if let Some(expires) = held.as_ref().and_then(|held| held.expires) {
+                let due = heard.saturating_add(expires.0.saturating_sub(stamp.0));
+                self.first_due = self.first_due.min(due);
+            }
             let at = self.add(key, stamp);
             self.keys[at].was_there = held.is_some();
             self.keys[at].holds = held.filter(|_| !self.emptied[table.index()]).map(|held| {
                 HeldValue { value: held.value.unpacked(self.hasher), expires: held.expires }
             });
         }
+    }
+
+    /// Whether time has told on the first keys while the last ones were locked. It cannot have been seen from
+    /// outside once a whole table has been looked through, for all of that was locked before.
+    pub(super) fn is_stale(&self) -> bool {
+        let fresh_until = self.first_due.min(self.first_heard.saturating_add(MOMENT_MS));
+        self.last_heard >= fresh_until && self.glances.is_empty()
+    }
+
+    /// Whether a run has met something that is lacking.
+    pub(super) fn is_guessing(&self) -> bool {
+        !self.lacks.is_empty()
     }
 
     /// Takes over what a run has written.
@@ -175,55 +219,62 @@ impl Holdings {
     }
 }
 
-impl KeySource for Holdings {
+impl KeySource for HeldSource<'_, '_> {
     fn open(&mut self, partition: PartitionId, key: KeyRef<'_>) -> Option<Millis> {
-        if let Some(at) = self.find(key) {
-            return Some(self.keys[at].stamp);
+        let HeldSource(held, on_lack) = self;
+        if let Some(at) = held.find(key) {
+            return Some(held.keys[at].stamp);
         }
-        if self.keys.len() >= SCRIPT_KEYS_MAX || self.name_bytes > self.bytes_max {
+        if held.keys.len() >= SCRIPT_KEYS_MAX || held.name_bytes > held.bytes_max {
             return None;
         }
-        self.lack(partition, Granule::Key(key.table, key.name.to_vec()));
-        self.add(key, self.latest);
-        Some(self.latest)
+        held.lack(partition, Granule::Key(key.table, key.name.to_vec()));
+        if let OnLack::Fetch(fetch) = on_lack {
+            fetch(std::mem::take(&mut held.lacks))?
+                .into_iter()
+                .for_each(|showing| held.take(showing));
+            return held.find(key).map(|at| held.keys[at].stamp);
+        }
+        held.add(key, held.latest);
+        matches!(on_lack, OnLack::Guess).then_some(held.latest)
     }
 
     fn image(&mut self, _: PartitionId, key: KeyRef<'_>) -> Option<HeldValue> {
-        let at = self.find(key)?;
-        self.opened.push(at);
-        self.keys[at].latest().cloned()
+        let at = self.0.find(key)?;
+        self.0.opened.push(at);
+        self.0.keys[at].latest().cloned()
     }
 
     fn is_guessing(&self) -> bool {
-        !self.lacks.is_empty()
+        self.0.is_guessing()
     }
 
     fn open_whole(&mut self, partition: PartitionId) -> Option<Millis> {
-        let stamp = self.whole.get(&partition).copied();
+        let stamp = self.0.whole.get(&partition).copied();
         // A guess is no reason to lock a whole table.
         let is_whole =
             |share: &Share| share.claims.iter().all(|claim| claim.granule == Granule::Whole);
-        if stamp.is_none() && self.lacks.values().next().is_none_or(is_whole) {
-            self.lack(partition, Granule::Whole);
+        if stamp.is_none() && self.0.lacks.values().next().is_none_or(is_whole) {
+            self.0.lack(partition, Granule::Whole);
         }
         stamp
     }
 
     fn glance(&mut self, op: &Op<'_>) -> Option<&[u8]> {
-        let told = self.glances.get(&bytes_of(op));
+        let told = self.0.glances.get(&bytes_of(op));
         if told.is_none() {
-            self.lacks.entry(op.head.partition).or_default().batch.push_op(op);
+            self.0.lacks.entry(op.head.partition).or_default().batch.push_op(op);
         }
         told.map(Vec::as_slice)
     }
 
     fn changes(&self, table: TableIndex) -> TableChanges {
-        let keys = self.keys.iter().filter(|key| key.table == table).map(|key| {
+        let keys = self.0.keys.iter().filter(|key| key.table == table).map(|key| {
             let live = key.latest().filter(|held| held.expires.is_none_or(|at| at > key.stamp));
             let holds = live.map(|held| held.value.borrow().encoding().value_type());
             (key.name.clone(), KeyChange { was_there: key.was_there, holds })
         });
-        TableChanges { is_emptied: self.emptied[table.index()], keys: keys.collect() }
+        TableChanges { is_emptied: self.0.emptied[table.index()], keys: keys.collect() }
     }
 }
 

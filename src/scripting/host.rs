@@ -147,7 +147,11 @@ impl<'a> ScriptHost<'a> {
         let begun = out.len();
         match spec.run {
             Run::Data(_) => {
+                let since = (spec.flags & (WRITE | FAST) == WRITE).then(|| self.around.elapsed());
                 let executed = self.workspace.execute(spec, argv, &self.place, self.source, out);
+                if let Some(since) = since {
+                    self.workspace.note_time(self.around.elapsed().saturating_sub(since));
+                }
                 self.unfinished = (executed == Err(Obstacle::Lacks)).then_some(Unfinished::Lacks);
                 return executed.map_err(|_| Stop);
             }

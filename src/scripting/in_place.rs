@@ -25,7 +25,7 @@ impl Evaluator {
         let mut site = bucket.in_place(batch.head(0).partition, now);
         for (index, op) in batch.iter().enumerate() {
             match self.run(&op, ScriptCall::text(&op), &mut site, around, &mut replies.bytes) {
-                Ok(()) => self.commit(index, &mut site),
+                Ok(()) => {}
                 Err(unfinished) => {
                     // A later call may have failed only for what those before it have taken.
                     match unfinished {
@@ -36,8 +36,10 @@ impl Evaluator {
                     break;
                 }
             }
+            let is_dear = self.workspace.replay().is_noticeable();
+            self.commit(index, &mut site);
             replies.end();
-            let looks = replies.len().is_multiple_of(CALLS_BETWEEN_LOOKS);
+            let looks = is_dear || replies.len().is_multiple_of(CALLS_BETWEEN_LOOKS);
             if site.is_full(&replies) || looks && around.is_late(false) {
                 break;
             }
@@ -47,6 +49,7 @@ impl Evaluator {
 
     fn commit(&mut self, index: usize, site: &mut InPlace<'_, Redis>) {
         let workspace = &mut self.workspace;
+        site.take_room(workspace.grown());
         match site.logged() {
             None => {
                 workspace.drop_copies();

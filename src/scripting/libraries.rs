@@ -41,7 +41,8 @@ pub struct LibraryChange {
     pub added: Vec<Vec<u8>>,
     replaces: bool,
     deleted: Option<Vec<u8>>,
-    flushes: bool,
+    /// Whether all others are taken away.
+    pub flushes: bool,
 }
 
 impl LibraryChange {

@@ -3,7 +3,7 @@
 //! A script may touch any key, so calls of one connection never overtake each other: one group is under way at
 //! a time. A group is what one Bucket can run in place, or what one transaction runs under locks.
 
-use super::call::CallList;
+use super::call::{CallList, ScriptCall};
 use super::convoys::{CONVOY_CALLS_MAX, Habits};
 use crate::batch::Op;
 use crate::cluster::slots::Atlas;
@@ -42,7 +42,10 @@ pub fn next_group(
         let mut sites =
             partitions.map(|id| about(id).unlogged_in.map_or(Site::Leader(id), Site::Bucket));
         let site = sites.next().unwrap_or(Site::Anywhere);
-        sites.all(|other| other == site).then_some(site)
+        // A habit alone is no reason to depend on another node: only under locks can it be taken back.
+        let is_sure =
+            !matches!(site, Site::Leader(_)) || ScriptCall::declared(&op).next().is_some();
+        (is_sure && sites.all(|other| other == site)).then_some(site)
     };
     let (ops, last) = (calls.ops(), calls.ops().len().min(first + CONVOY_CALLS_MAX));
     let site = site_of(ops.op(first));

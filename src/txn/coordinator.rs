@@ -227,6 +227,8 @@ struct Grant {
     term: Term,
     /// The moment of the images, by the partition's leader.
     stamp: Millis,
+    /// When it came, by the monotonic clock.
+    heard: u64,
     replies: Replies,
     images: Vec<KeyState>,
 }
@@ -337,7 +339,7 @@ impl<M: Machine> Transactions<M> {
         match message {
             ToCoordinator::Granted { txn, partition, term, time, stamp, replies, images } => {
                 self.clock = self.clock.max(time);
-                let grant = Grant { term, stamp, replies, images };
+                let grant = Grant { term, stamp, heard: now.mono, replies, images };
                 self.on_granted(txn, partition, grant, now, effects);
             }
             ToCoordinator::Voted { txn, partition, time, vote } => {

@@ -202,6 +202,127 @@ fn a_script_finds_many_keys_and_walks_whole_tables() {
 }
 
 #[test]
+fn a_script_that_fails_on_every_guess_gets_its_keys_one_by_one() {
+    let cluster = Cluster::start_in_memory_with("limits: { script_time: 600s }\n");
+    let mut client = cluster.connect(1);
+    client.mset_all(&(1..=4200).map(|n| format!("k{n}")).collect::<Vec<_>>(), "2").unwrap();
+    let sum =
+        "local sum = 0 for n = 1, 4200 do sum = sum + redis.call('get', 'k' .. n) end return sum";
+    assert_eq!(eval(&mut client, sum, &[], &[]), "8400");
+}
+
+/// Has an endless function hold a key, until `FUNCTION KILL`.
+fn hold(cluster: &Cluster, node: u16, key: &str) -> Client {
+    let mut holder = cluster.connect(node);
+    load_function(&mut holder, ENDLESS);
+    holder.send(&["FCALL", "f", "1", key]);
+    let runs = || cluster.connect(node).say("FUNCTION STATS").contains("duration_ms").then_some(());
+    eventually("the function runs", PATIENCE, runs);
+    holder
+}
+
+#[test]
+fn a_script_that_has_waited_for_a_key_sees_all_of_them_as_of_then() {
+    let cluster = Cluster::start_with("limits: { script_time: 600s, lock_wait: 60s }\n");
+    let (held, lease) = (cluster.key_on(3, "held"), cluster.key_on(1, "lease"));
+    let (mut caller, mut other) = (cluster.connect(3), cluster.connect(2));
+    caller.say("CONFIG SET lua-time-limit 0");
+    let script =
+        "local before = redis.call('exists', KEYS[1]) redis.call('get', ARGV[1]) return before";
+    for declared in [&["2", &lease, &held][..], &["1", &lease]] {
+        let _holder = hold(&cluster, 3, &held);
+        other.say(&format!("SET {lease} mine PX 400"));
+        other.say("SET later x PX 700");
+        caller.send(&[&["EVAL", script], declared, &[&held]].concat());
+        eventually("the time is over", PATIENCE, || {
+            (other.say("EXISTS later") == "0").then_some(())
+        });
+        assert_eq!(other.say("FUNCTION KILL"), "OK");
+        assert_eq!(caller.next(PATIENCE).as_deref(), Some("0"));
+    }
+}
+
+#[test]
+fn a_transaction_whose_script_cannot_be_run_does_nothing() {
+    let mut cluster = Cluster::start_in_memory_with("limits: { script_time: 600s }\n");
+    let (mut client, key) = (cluster.connect(2), cluster.key_on(2, "k"));
+    let long = load(&mut client, "for _ = 1, 1e8 do end");
+    client.say("CONFIG SET lua-time-limit 50");
+    let mut refused_with = |sha: &str, error: &str| {
+        let queued = ["MULTI", &format!("INCR {key}"), &format!("EVALSHA {sha} 0"), "EXEC"];
+        let told = client.pipeline(&queued.map(String::from));
+        assert!(told[3].starts_with(error), "{told:?}");
+        assert_eq!(client.say(&format!("EXISTS {key}")), "0");
+    };
+    let _holder = hold(&cluster, 2, "held");
+    refused_with(&long, "-BUSY");
+    cluster.connect(2).say("FUNCTION KILL");
+    // It has the catalog.
+    cluster.kill(1);
+    cluster.wait_log(2, &["lost node 1"]);
+    refused_with(&"0".repeat(40), "-CLUSTERDOWN");
+}
+
+#[test]
+fn a_key_out_of_reach_fails_only_the_calls_that_touch_it() {
+    let mut cluster = Cluster::start_in_memory();
+    let (near, far) = (cluster.key_on(2, "k"), cluster.key_on(3, "k"));
+    let (mut client, count) = (cluster.connect(1), "return redis.call('incr', ARGV[1])");
+    assert_eq!(eval(&mut client, count, &[], &[&far]), "1");
+    cluster.kill(3);
+    cluster.wait_log(1, &["lost node 3"]);
+    assert_eq!(eval(&mut client, count, &[], &[&near]), "1");
+    let either = "return redis.call('get', ARGV[1]) or redis.call('get', ARGV[2])";
+    assert_eq!(eval(&mut client, either, &[], &[&near, &far]), "\"1\"");
+    assert!(eval(&mut client, either, &[], &[&far, &near]).starts_with("-CLUSTERDOWN"));
+}
+
+#[test]
+fn scripts_do_not_stretch_values_beyond_the_limit_of_memory() {
+    let cluster = Cluster::start_with("limits: { memory: 32MiB }\n");
+    let mut client = cluster.connect(1);
+    let sha = load(&mut client, "return redis.call('setrange', KEYS[1], 6e6, 'x')");
+    for others in [&[][..], &cluster.keys_everywhere("other", 1)] {
+        let call = |n| format!("EVALSHA {sha} {} {{k}}{n} {}", others.len() + 1, others.join(" "));
+        let told = client.pipeline(&(0..20).map(|n| call(n).trim().to_owned()).collect::<Vec<_>>());
+        let refused = told.iter().filter(|told| told.starts_with("-OOM")).count();
+        assert!((8..20).contains(&refused), "{told:?}");
+    }
+}
+
+#[test]
+fn replicas_do_not_repeat_the_work_of_a_long_script() {
+    let cluster = Cluster::start_with("limits: { script_time: 600s }\n");
+    let (mut client, mut listener) = (cluster.connect(1), cluster.connect(1));
+    let list = cluster.key_on(1, "list");
+    eval(&mut client, "for n = 1, 20000 do redis.call('rpush', KEYS[1], n) end", &[&list], &[]);
+    client.say("CONFIG SET notify-keyspace-events El");
+    listener.send(&["PSUBSCRIBE", "__keyevent@0__:*"]);
+    listener.next(PATIENCE).expect("a confirmation");
+    let toil = "for n = 20000, 12001, -1 do redis.call('lrem', KEYS[1], 1, n) end return 1";
+    assert_eq!(eval(&mut client, toil, &[&list], &[]), "1");
+    assert_eq!(client.say(&format!("RPOP {list}")), "\"12000\"");
+    let first = listener.next(PATIENCE).expect("an event");
+    assert!(first.contains("rpop"), "the commands were run again: {first}");
+    done(&cluster, &["status", "--verify"]);
+}
+
+#[test]
+fn scripts_that_took_effect_publish_though_their_client_reads_no_reply() {
+    let cluster = Cluster::start();
+    let (mut client, mut listener) = (cluster.connect(1), cluster.connect(2));
+    listener.send(&["SUBSCRIBE", "news"]);
+    listener.next(PATIENCE).expect("a confirmation");
+    let script =
+        "redis.call('publish', 'news', redis.call('incr', KEYS[1])) return string.rep('x', 7e4)";
+    let calls = format!("EVALSHA {} 2 a b\r\n", load(&mut client, script)).repeat(10);
+    dial(cluster.ports(1).client).write_all(calls.as_bytes()).unwrap();
+    listener.next(PATIENCE).expect("the first message");
+    let count: usize = client.say("INCRBY a 0").parse().unwrap();
+    assert!((1..count).all(|_| listener.next(PATIENCE).is_some()));
+}
+
+#[test]
 fn without_memory_a_script_may_delete_and_not_add() {
     let cluster = Cluster::start();
     let (mut client, keys) = (cluster.connect(1), cluster.keys_everywhere("k", 1));

@@ -77,6 +77,10 @@ impl Surroundings for Turn<'_> {
         self.begun.elapsed() >= if self.looks < LOOKS_MIN { TURN_MAX } else { TURN }
     }
 
+    fn elapsed(&self) -> Duration {
+        self.begun.elapsed()
+    }
+
     fn answer(&mut self, spec: &'static Spec, argv: Argv<'_>, reply: &mut Reply<'_>) {
         self.local.answer_script(spec, argv, reply);
     }

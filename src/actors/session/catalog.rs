@@ -29,7 +29,7 @@ const SWAPS_MAX: usize = 64;
 /// For how long a call waits for the catalog where it can do without; and a kill for the other nodes.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// For how long the top level of a new library may run. One that was accepted is never refused for its time.
+/// For how long a new script or library may take to load. One that was accepted is never refused for its time.
 const LOAD_MAX: Duration = Duration::from_millis(250);
 
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
@@ -105,11 +105,11 @@ pub(super) async fn find(
     callee.keys(argv.get(2), argv.len() - 3)?;
     let (program, answer) = if callee == Callee::Digest {
         let answer = ask(local, CatalogQuery::Source(Sha::parse(name).ok_or(NO_SCRIPT)?)).await?;
-        (compile(local, answer.content.as_deref().ok_or(NO_SCRIPT)?)?, Some(answer))
+        (compile(local, answer.content.as_deref().ok_or(NO_SCRIPT)?, Duration::MAX)?, Some(answer))
     } else if is_silent(local, (local.setup.clock)()) {
-        (compile(local, name)?, None)
+        (compile(local, name, LOAD_MAX)?, None)
     } else {
-        let program = compile(local, name)?;
+        let program = compile(local, name, LOAD_MAX)?;
         let told = timeout(PATIENCE, ask(local, CatalogQuery::Remember(program.sha, name))).await;
         (program, told.ok().and_then(Result::ok))
     };
@@ -117,9 +117,10 @@ pub(super) async fn find(
     Ok(program)
 }
 
-fn compile(local: &Local, text: &[u8]) -> Result<Program, Refused> {
-    let sha = Sha::of(text);
-    let flags = local.scripts.evaluator.borrow_mut().compile(sha, text)?;
+fn compile(local: &Local, text: &[u8], max: Duration) -> Result<Program, Refused> {
+    let (sha, begun) = (Sha::of(text), Instant::now());
+    let flags =
+        local.scripts.evaluator.borrow_mut().compile(sha, text, &|| begun.elapsed() > max)?;
     Ok(Program { sha, text: text.into(), function: None, flags })
 }
 
@@ -177,7 +178,7 @@ async fn carry_out(
     match command {
         ScriptCommand::Call(_) => return Err("ERR a script cannot be called here".into()),
         ScriptCommand::Load => {
-            let program = compile(local, argv.get(2))?;
+            let program = compile(local, argv.get(2), LOAD_MAX)?;
             let answer = ask(local, CatalogQuery::Load(program.sha, argv.get(2))).await?;
             answer
                 .content
@@ -222,7 +223,11 @@ async fn carry_out(
 /// Changes the libraries, unless another client has done so since they were read: then it reads them again.
 async fn swap(local: &Rc<Local>, change: &LibraryChange, added: &[Library]) -> Result<(), Refused> {
     for _ in 0..SWAPS_MAX {
-        let (before, version) = libraries(local).await?;
+        let (before, version) = match change.flushes {
+            // They may be what has to go because it loads no more.
+            true => (Arc::default(), ask(local, CatalogQuery::Exists(b"")).await?.version),
+            false => libraries(local).await?,
+        };
         let after = change.apply(&before, added)?;
         let payload = after.dump();
         if ask(local, CatalogQuery::Swap(version, &payload)).await?.version == Sha::of(&payload) {

@@ -6,19 +6,19 @@ use crate::actors::local::{Arrival, Local};
 use crate::actors::runner::{RunLong, RunnerNews};
 use crate::batch::Replies;
 use crate::batch::refusal::Refusal;
-use crate::command::refusal_text;
 use crate::command::reply::Reply;
 use crate::ids::{PartitionId, TableIndex, TxnId};
 use crate::scripting::call::CallList;
 use crate::scripting::convoys::{ConvoyId, Departure, Passenger};
-use crate::scripting::job::{Job, JobNeeds};
-use crate::txn::coordinator::NextStep;
+use crate::scripting::job::{Job, JobManner, JobNeeds};
+use crate::txn::coordinator::{NextStep, Showing};
 use crate::txn::protocol::{Ended, Share, Watched};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, interval, timeout};
@@ -28,6 +28,12 @@ const HOLD_BACK_MAX: Duration = Duration::from_millis(100);
 
 /// How often a call that is with the Runner is looked after.
 const LOOK: Duration = Duration::from_millis(20);
+
+/// For how long the Runner waits for a key: the holder of its lock may be waiting for the Runner.
+const FETCH_MAX: Duration = Duration::from_millis(250);
+
+/// A convoy is split up once one of its calls has kept the others, and their keys, for so long.
+const SPLIT_AFTER: Duration = Duration::from_millis(250);
 
 const STOPPING: Ended = Ended::Unknown(Refusal::Stopping);
 
@@ -52,7 +58,7 @@ pub(super) fn may_be_of_one(ended: &Ended) -> bool {
 async fn travel(local: Rc<Local>, (id, passengers): Departure<oneshot::Sender<Arrival>>) {
     let mut calls = CallList::default();
     passengers.iter().for_each(|one| calls.extend(&one.calls, 0..one.calls.ops().len()));
-    let mut running = pin!(run(&local, calls, Vec::new()));
+    let mut running = pin!(run(&local, calls, None));
     let soon = timeout(HOLD_BACK_MAX, &mut running).await;
     release(&local, id);
     let arrival = match soon {
@@ -62,7 +68,7 @@ async fn travel(local: Rc<Local>, (id, passengers): Departure<oneshot::Sender<Ar
     // A client that has gone needs no answer.
     if passengers.len() > 1 && arrival.as_ref().is_err_and(may_be_of_one) {
         let alone = passengers.into_iter().map(async |Passenger { calls, client, .. }| {
-            let _ = client.send(run(&local, calls, Vec::new()).await);
+            let _ = client.send(run(&local, calls, None).await);
         });
         join_all(alone).await;
         return;
@@ -84,23 +90,43 @@ fn release(local: &Rc<Local>, id: ConvoyId) {
     }
 }
 
-/// Runs calls as one transaction, unless one of the `watched` keys has changed.
+/// Runs calls as one transaction. Those of a `MULTI` come with its `watched` keys, which must be unchanged.
 pub(super) async fn run(
     local: &Local,
     calls: CallList,
-    watched: Vec<(PartitionId, Watched)>,
+    watched: Option<Vec<(PartitionId, Watched)>>,
 ) -> Arrival {
+    let (calls, habits) = (Arc::new(calls), &local.scripts.habits);
     let place = local.placing(TableIndex::default(), false);
-    let mut shares = local.scripts.habits.borrow().shares(&calls, &place);
-    Job::watch(&calls, watched, &mut shares);
-    let job = Job::new(Arc::new(calls), &local.scripts.evaluator.borrow());
-    let (tell, news) = mpsc::unbounded_channel();
-    let mut carrier =
-        Carrier { local, job, tell: Some(tell), news, attempt: None, spent: (0, Duration::ZERO) };
-    carrier.carry(shares).await?;
-    let (answers, habits) = carrier.job.finish();
-    habits.into_iter().for_each(|habit| local.scripts.habits.borrow_mut().learn(habit));
-    Ok(answers)
+    let mut manner = JobManner { is_atomic: watched.is_some(), may_guess: true };
+    loop {
+        let is_habitual = habits.borrow().expects_more(&calls);
+        let mut shares = habits.borrow().shares(&calls, &place);
+        Job::watch(&calls, watched.clone().unwrap_or_default(), &mut shares);
+        let job = Job::new(calls.clone(), manner, &local.scripts.evaluator.borrow());
+        let (tell, news) = mpsc::unbounded_channel();
+        let mut carrier = Carrier {
+            local,
+            job,
+            tell: Some(tell),
+            news,
+            attempt: None,
+            spent: (0, Duration::ZERO),
+        };
+        let Err(ended) = carrier.carry(shares).await else {
+            let (answers, learned) = carrier.job.finish();
+            learned.into_iter().for_each(|habit| habits.borrow_mut().learn(habit));
+            return Ok(answers);
+        };
+        // The obstacle may have been a key that no call needs.
+        let was_hasty = manner.may_guess && (is_habitual || carrier.job.has_guessed());
+        let is_split = carrier.job.may_split() && may_be_of_one(&ended);
+        if !was_hasty || is_split || !matches!(ended, Ended::Refused(_)) {
+            return Err(ended);
+        }
+        habits.borrow_mut().forget(&calls);
+        manner.may_guess = false;
+    }
 }
 
 struct Carrier<'a> {
@@ -120,11 +146,12 @@ impl Carrier<'_> {
         loop {
             let news = match needs {
                 JobNeeds::Commit(_) if self.attempt.is_none() => return Ok(()),
-                JobNeeds::TooMuch if self.attempt.is_none() => {
-                    return Err(Ended::Refused(Refusal::TooMuch));
+                JobNeeds::Abort(refusal) if self.attempt.is_none() => {
+                    return Err(Ended::Refused(refusal));
                 }
                 JobNeeds::Commit(writes) => self.ask(NextStep::Commit(writes)).await,
-                JobNeeds::TooMuch => self.ask(NextStep::Abort(Refusal::TooMuch)).await,
+                JobNeeds::Abort(refusal) => self.ask(NextStep::Abort(refusal)).await,
+                JobNeeds::Refresh => self.ask(NextStep::Refresh).await,
                 JobNeeds::Keys(shares) => self.lock(shares).await,
                 JobNeeds::Turn => {
                     tokio::task::yield_now().await;
@@ -176,7 +203,7 @@ impl Carrier<'_> {
     fn run_here(&mut self) -> JobNeeds {
         let begun = Instant::now();
         let mut evaluator = self.local.scripts.evaluator.borrow_mut();
-        let needs = self.job.run(&mut evaluator, &mut self.local.turn(begun), usize::MAX);
+        let needs = self.job.run(&mut evaluator, &mut self.local.turn(begun), None);
         self.spend(begun, needs)
     }
 
@@ -187,14 +214,41 @@ impl Carrier<'_> {
             (furthest, _) if place > furthest => (place, Duration::ZERO),
             (furthest, spent) => (furthest, spent + begun.elapsed()),
         };
-        if self.spent.1 < max || self.job.next_call().is_none() {
+        // After a new beginning the time is not that of a short call which was done before.
+        let is_innocent = place < self.spent.0 && !matches!(needs, JobNeeds::Time);
+        if self.spent.1 < max || self.job.next_call().is_none() || is_innocent {
             return needs;
         }
+        self.spent.1 = Duration::ZERO;
         let ms = max.as_millis();
         self.job.stop(format!(
             "ERR the script has run for {ms} ms (limits.script_time): it had no effect"
         ));
         if matches!(needs, JobNeeds::Time) { JobNeeds::Turn } else { needs }
+    }
+
+    /// Gets keys for a run that waits for them.
+    ///
+    /// # Errors
+    /// Other news of the transaction, or the keys if they came late: the run is given up.
+    async fn fetch(
+        &mut self,
+        shares: BTreeMap<PartitionId, Share>,
+        tell: SyncSender<Vec<Showing>>,
+    ) -> Result<(), Option<TxnNews>> {
+        match timeout(FETCH_MAX, self.ask(NextStep::Extend(shares))).await {
+            Ok(Some(TxnNews::Shown(attempt, shown))) if Some(attempt) == self.attempt => {
+                // The Runner has a copy of the job, which is lost with a run that is given up.
+                self.job.show(attempt, shown.clone());
+                let _ = tell.send(shown);
+                Ok(())
+            }
+            Ok(news) => Err(news),
+            Err(_) => {
+                drop(tell);
+                Err(self.news.recv().await)
+            }
+        }
     }
 
     /// Has the Runner run the next call.
@@ -221,29 +275,29 @@ impl Carrier<'_> {
                     let ahead = runner.running.borrow().as_ref().map(|running| running.since);
                     let waited = ahead.filter(|_| !has_begun).map_or(since, |ahead| ahead.min(since));
                     is_busy = threshold > 0 && waited.elapsed().as_millis() >= threshold && told.is_empty();
-                    if is_busy && !has_begun {
-                        self.job.stop(refusal_text(&Refusal::Busy));
-                        return Ok(JobNeeds::Turn);
+                    let is_split = self.job.may_split() && (is_busy || since.elapsed() >= SPLIT_AFTER);
+                    if is_split || is_busy && !has_begun {
+                        return Ok(JobNeeds::Abort(Refusal::Busy));
                     } else if is_busy {
                         log::warn!(target: "script", "a script has run for {threshold} ms, its keys answer BUSY");
                         self.tell_step(NextStep::Busy);
                     }
                 }
-                told = told.recv() => match told {
+                said = told.recv() => match said {
                     Some(RunnerNews::Begun) => (since, has_begun) = (Instant::now(), true),
                     Some(RunnerNews::Asks(spec, words, resp3, tell)) => {
                         let mut reply = Vec::new();
                         local.answer_script(spec, words.argv(), &mut Reply::new(&mut reply, resp3));
                         let _ = tell.send(reply);
                     }
+                    Some(RunnerNews::Lacks(shares, tell)) => {
+                        self.fetch(shares, tell).await.inspect_err(|_| drop(self.spend(since, JobNeeds::Turn)))?;
+                    }
                     Some(RunnerNews::Ended(job, needs)) => {
                         self.job = *job;
                         return Ok(self.spend(since, needs));
                     }
-                    None => {
-                        self.job.stop(refusal_text(&Refusal::Stopping));
-                        return Ok(JobNeeds::Turn);
-                    }
+                    None => return Ok(JobNeeds::Abort(Refusal::Stopping)),
                 },
             }
         }

@@ -31,6 +31,9 @@ use tokio::time::Instant;
 /// Replies are written once they are so many bytes, or have waited for a transaction.
 const WRITE_BYTES: usize = 64 << 10;
 
+/// So many messages of scripts are published before any other client has its turn.
+const NOTICES_PER_TURN: usize = 512;
+
 /// Calls that were gathered. It is used again and keeps its buffers.
 #[derive(Default)]
 pub(super) struct Calls {
@@ -73,6 +76,13 @@ impl Calls {
 /// Whether a request would be gathered as a call.
 pub(super) fn is_call(argv: Argv<'_>) -> bool {
     spec::lookup(argv.name()).is_some_and(|spec| spec.callee().is_some() && spec.admits(argv.len()))
+}
+
+fn reply_of(answer: &[u8]) -> &[u8] {
+    match CallAnswer::read(answer) {
+        CallAnswer::Reply(reply, _) => reply,
+        _ => answer,
+    }
 }
 
 /// Finds the script of a call, and appends the call to a list. `micros` is its time.
@@ -202,6 +212,7 @@ impl Session {
                 break;
             }
         }
+        self.tell_notices(&replies).await;
         let mut done = 0;
         while done < group.len()
             && let Part::Answered(answer) = replies.part(done)
@@ -263,6 +274,7 @@ impl Session {
                     Replies::default()
                 }
             };
+            self.tell_notices(&answers).await;
             for index in 0..together {
                 let answer = if failure.is_empty() { answers.get(index) } else { &failure };
                 self.answer_call(calls, answer).await?;
@@ -276,7 +288,7 @@ impl Session {
     async fn answer_call(&mut self, calls: &mut Calls, answer: &[u8]) -> io::Result<()> {
         let Asked { spec, is_mute, .. } = calls.asked[calls.answered];
         calls.answered += 1;
-        let reply = self.tell_notices(answer).await?;
+        let reply = reply_of(answer);
         self.local.note_reply(Some(spec), reply);
         if !is_mute {
             self.out.extend_from_slice(reply);
@@ -287,10 +299,15 @@ impl Session {
         Ok(())
     }
 
-    /// Publishes and logs what a script has said, now that it has taken effect. Returns its reply.
-    async fn tell_notices<'a>(&mut self, answer: &'a [u8]) -> io::Result<&'a [u8]> {
-        let CallAnswer::Reply(reply, notices) = CallAnswer::read(answer) else { return Ok(answer) };
-        for notice in notices {
+    /// Publishes and logs what scripts have said, now that they have taken effect: all of it, whatever
+    /// becomes of their client.
+    async fn tell_notices(&mut self, answers: &Replies) {
+        let notices =
+            (0..answers.len()).filter_map(|index| match CallAnswer::read(answers.get(index)) {
+                CallAnswer::Reply(_, notices) => Some(notices),
+                _ => None,
+            });
+        for (count, notice) in (1_usize..).zip(notices.flatten()) {
             let (kind, channel, message) = match notice {
                 Notice::Publish(channel, message) => (TopicKind::Channel, channel, message),
                 Notice::PublishToShard(channel, message) => (TopicKind::Shard, channel, message),
@@ -301,14 +318,16 @@ impl Session {
                     continue;
                 }
             };
-            Box::pin(self.catch_up()).await?;
+            // Both waits fail only where the Session is to end, which its next step finds too.
+            let _ = Box::pin(self.catch_up()).await;
             self.local.publish(kind, channel, message);
-            tokio::task::consume_budget().await;
             if self.local.is_crowded() {
-                self.wait_for_arrival().await?;
+                let _ = self.wait_for_arrival().await;
+            }
+            if count.is_multiple_of(NOTICES_PER_TURN) {
+                tokio::task::yield_now().await;
             }
         }
-        Ok(reply)
     }
 
     /// Executes a transaction that calls scripts. All of its commands on keys run under the same locks.
@@ -347,22 +366,30 @@ impl Session {
                     continue;
                 }
             }
+            // The catalog is out of reach. The client will try again, so nothing may be done now.
+            if let Some(error) = known.strip_prefix(b"-")
+                && !(error.starts_with(b"ERR") || error.starts_with(b"NOSCRIPT"))
+            {
+                forget_watched(&mut self.state, &local);
+                self.out.extend(known);
+                return self.write_out().await;
+            }
             steps.push(if known.is_empty() { From::Call(next) } else { From::Known(known) });
         }
-        let arrival = convoy::run(&local, list, self.state.watching.watched().collect()).await;
+        let arrival =
+            convoy::run(&local, list, Some(self.state.watching.watched().collect())).await;
         forget_watched(&mut self.state, &local);
         let mut out = std::mem::take(&mut self.out);
         let mut reply = Reply::new(&mut out, self.state.client.resp3);
         match arrival {
             Err(ended) => conclude_exec(ended, &mut reply, |_, _| {}),
             Ok(answers) => {
+                self.tell_notices(&answers).await;
                 reply.array(steps.len());
                 for step in steps {
                     match step {
                         From::Known(known) => out.extend(known),
-                        From::Call(index) => {
-                            out.extend(self.tell_notices(answers.get(index)).await?)
-                        }
+                        From::Call(index) => out.extend(reply_of(answers.get(index))),
                         From::Later(spec, words) => {
                             self.serve_later(spec, words.argv(), &mut out).await?
                         }

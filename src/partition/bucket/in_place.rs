@@ -86,6 +86,13 @@ impl<M: Machine> InPlace<'_, M> {
         }
     }
 
+    /// A script stretches values by so many bytes. Until that is measured, others do not have them.
+    pub fn take_room(&mut self, bytes: usize) {
+        if (1..usize::MAX).contains(&self.bucket.room) {
+            self.bucket.room = self.bucket.room.saturating_sub(bytes).max(1);
+        }
+    }
+
     /// Notes what the effects that were just proposed will leave in a key.
     pub fn foresee(&mut self, key: KeyRef<'_>, held: Option<HeldValue>) {
         let partition = self.logged.and_then(|id| self.partition(id));

@@ -26,6 +26,8 @@ pub struct Showing {
     pub is_whole: bool,
     /// What time it is for the keys.
     pub stamp: Millis,
+    /// When the Coordinator heard so, by its monotonic clock.
+    pub heard: u64,
     /// What they hold.
     pub images: Vec<KeyState>,
     /// The replies to the operations of the extension.
@@ -37,6 +39,8 @@ pub struct Showing {
 pub enum NextStep {
     /// Lock and show these too. Operations need the whole of their partition locked already.
     Extend(BTreeMap<PartitionId, Share>),
+    /// Show all that is locked again, as of now.
+    Refresh,
     /// Commit these operations on locked keys; there may be none.
     Commit(BTreeMap<PartitionId, Batch>),
     /// It takes long: others are to be refused the keys, not to wait for them.
@@ -84,6 +88,7 @@ impl<M: Machine> Transactions<M> {
             partition: *partition,
             is_whole: is_whole(share),
             stamp: grant.stamp,
+            heard: grant.heard,
             images: std::mem::take(&mut grant.images),
             replies: std::mem::take(&mut grant.replies),
         });
@@ -97,6 +102,11 @@ impl<M: Machine> Transactions<M> {
         txn.until = until;
         match step {
             NextStep::Extend(more) => self.extend(id, more, now, effects),
+            NextStep::Refresh => {
+                (txn.answers, txn.gathered) = Default::default();
+                let all = txn.work.shares.iter().cloned().collect();
+                self.ask_to_show(id, all, effects);
+            }
             NextStep::Commit(writes) => self.commit_writes(id, writes, effects),
             NextStep::Busy => effects.extend(txn.work.shares.iter().map(|(partition, _)| {
                 TxnEffect::Partition(*partition, ToPartition::Busy { txn: id })
@@ -112,7 +122,6 @@ impl<M: Machine> Transactions<M> {
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
-        let done_below = self.done_below();
         let Some(txn) = self.current(id) else { return };
         for (partition, share) in &more {
             let shares = &mut txn.work.shares;
@@ -132,9 +141,19 @@ impl<M: Machine> Transactions<M> {
             self.abort(id.sequence, effects);
             return self.attempt(id.sequence, now, effects);
         }
+        self.ask_to_show(id, more, effects);
+    }
+
+    fn ask_to_show(
+        &mut self,
+        id: TxnId,
+        shares: BTreeMap<PartitionId, Share>,
+        effects: &mut Vec<TxnEffect>,
+    ) {
+        let done_below = self.done_below();
         let Some(txn) = self.current(id) else { return };
         let Phase::Locking { waiting, grants } = &mut txn.phase else { return };
-        for (partition, share) in more {
+        for (partition, share) in shares {
             let mode = Mode::Interactive { may_refer: true };
             let lock = Box::new(Lock { txn: id, age: txn.age, mode, share, done_below });
             let message = match grants.get(&partition) {
