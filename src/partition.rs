@@ -34,7 +34,6 @@ pub use self::foresight::Foresight;
 
 use crate::batch::Op;
 use crate::batch::machine::{Machine, Scope};
-use crate::batch::refusal::Refusal;
 use crate::cluster::topology::Topology;
 use crate::consensus::Group;
 use crate::ids::Term;
@@ -260,6 +259,8 @@ pub struct Partition<M> {
     referrals: Vec<(Referral, u64)>,
     /// Transactions whose scripts have run for long.
     busy: BTreeSet<TxnId>,
+    /// At the last tick an intent had been in doubt for longer than its client waits.
+    is_stuck: bool,
     inquiries: BTreeMap<TxnId, Inquiry>,
     /// As a primary: the voters that have not answered its poll.
     polls: BTreeMap<TxnId, Participants>,
@@ -340,6 +341,7 @@ impl<M: Machine> Partition<M> {
             deferred: Vec::new(),
             referrals: Vec::new(),
             busy: BTreeSet::new(),
+            is_stuck: false,
             inquiries: BTreeMap::new(),
             polls: BTreeMap::new(),
             repeat_at: 0,
@@ -422,10 +424,8 @@ impl<M: Machine> Partition<M> {
         }
         if !self.locks.is_empty() && self.blocks(op) {
             let claims = claims_of::<M>(std::iter::once(*op));
-            if !self.is_busy(&claims) {
-                return Took::Blocked(claims);
-            }
-            M::refuse(&Refusal::Busy, reply);
+            let Some(refusal) = self.futility(&claims) else { return Took::Blocked(claims) };
+            M::refuse(&refusal, reply);
             return Took::Done;
         }
         self.run(op, now, waiter, true, reply)

@@ -292,6 +292,7 @@ impl Extent<'_> {
             | ToCoordinator::Confirmed { partition, .. }
             | ToCoordinator::Inquire { asker: partition, .. } => self.partition(*partition),
             ToCoordinator::Changed { .. }
+            | ToCoordinator::Stuck { .. }
             | ToCoordinator::Busy { .. }
             | ToCoordinator::Full { .. }
             | ToCoordinator::Lengthy { .. }

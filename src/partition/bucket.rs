@@ -475,9 +475,8 @@ impl<M: Machine> Bucket<M> {
                     .push(PartitionEffect::Coordinator(txn.node, ToCoordinator::TooMuch { txn }));
                 return;
             }
-            if let Some(txn) = partition.meets_busy(&message) {
-                let busy = ToCoordinator::Busy { txn };
-                return out.effects.push(PartitionEffect::Coordinator(txn.node, busy));
+            if let Some(answer) = partition.answer_futile(&message) {
+                return out.effects.push(answer);
             }
             if self.room < usize::MAX && partition.is_led_here() {
                 match partition.needs_memory(&message, self.room, now) {

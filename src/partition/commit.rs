@@ -71,7 +71,7 @@ impl<M: Machine> Partition<M> {
             ToPartition::Confirm { txn, term } => self.on_confirm(txn, term, now, effects),
             ToPartition::Poll { txn, asker } => self.on_poll(txn, asker, now, effects),
             ToPartition::Polled { txn, from, knowledge } => {
-                self.on_polled(txn, from, knowledge, effects)
+                self.on_polled(txn, from, knowledge, now, effects)
             }
             ToPartition::Resolve { txn, asker, primary_life } => {
                 self.on_resolve(txn, asker, primary_life, now, effects);

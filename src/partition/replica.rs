@@ -112,6 +112,9 @@ const READS_BYTES_MAX: usize = 64 << 20;
 /// more: what goes beyond is replaced by an error.
 const REPLIES_BYTES_MAX: usize = 1 << 31;
 
+const CONTRADICTED: &str = "the abort of a commit that is applied here, for another partition has lost what \
+    it had logged; move this node's directory away, and it is filled from the others";
+
 /// Bytes of buffers that are kept for the next entry's replies.
 pub const ANSWERS_BYTES_KEPT: usize = 1 << 20;
 
@@ -462,7 +465,7 @@ impl<M: Machine> Replica<M> {
                 Section::Marks(marks) => {
                     self.stamp = self.stamp.max(stamp);
                     if !marks.iter().all(|(txn, verdict)| self.mark(txn, verdict)) {
-                        return Err(Damaged::new(at, "the abort of a commit that is applied here"));
+                        return Err(Damaged::new(at, CONTRADICTED));
                     }
                     continue;
                 }

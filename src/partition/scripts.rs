@@ -430,6 +430,7 @@ fn to_coordinator(message: &ToCoordinator) -> String {
         ToCoordinator::Full { txn } => format!("{} needs memory that there is not", name(*txn)),
         ToCoordinator::TooMuch { txn } => format!("{} asks for too much", name(*txn)),
         ToCoordinator::Busy { txn } => format!("{} meets a busy script", name(*txn)),
+        ToCoordinator::Stuck { txn } => format!("{} meets an intent in doubt", name(*txn)),
         ToCoordinator::Lengthy { txn } => format!("{} may have long replies", name(*txn)),
         ToCoordinator::Pending { txn, .. } => format!("the poll of {} has arrived", name(*txn)),
         ToCoordinator::Decided { txn, verdict } => {

@@ -350,6 +350,9 @@ impl<M: Machine> Transactions<M> {
             ToCoordinator::Full { txn } => {
                 self.on_obstacle(txn, Ended::Refused(Refusal::Full), effects);
             }
+            ToCoordinator::Stuck { txn } => {
+                self.on_obstacle(txn, Ended::Refused(Refusal::Locked), effects);
+            }
             ToCoordinator::Busy { txn } => {
                 self.on_obstacle(txn, Ended::Refused(Refusal::Busy), effects);
             }

@@ -508,6 +508,11 @@ pub enum ToCoordinator {
         /// The participant that asks.
         asker: PartitionId,
     },
+    /// It wants the whole partition, where an intent has long been in doubt.
+    Stuck {
+        /// The transaction.
+        txn: TxnId,
+    },
 }
 
 /// Identifies a request that waits at a lock manager; unique within a Bucket's life.

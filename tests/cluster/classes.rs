@@ -2,7 +2,7 @@
 //! what is synced when.
 
 use crate::count::{Said, said};
-use crate::harness::{Client, Cluster, PATIENCE, StopAtEnd, eventually};
+use crate::harness::{Client, Cluster, PATIENCE, StopAtEnd, eventually, partition_of};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Table 0 is kept by three nodes and synced, as all that are not named; table 1 is a cache; tables
@@ -265,4 +265,25 @@ fn interval_writes_wait_for_no_sync_unless_a_transaction_needs_it() {
     eventually("a sync within the second, or two", PATIENCE, || {
         (syncs(&cluster) >= before + 2).then_some(())
     });
+}
+
+#[test]
+fn a_lost_copy_of_an_eventual_table_keeps_no_transaction_in_doubt() {
+    let eventual = "tables: [{ index: 2, mode: eventual, replicas: 3, durability: interval }]\n";
+    let mut cluster = Cluster::start_with(eventual);
+    // Otherwise the successors of its leaders would refuse the transaction.
+    for key in cluster.keys_on(3, "led", 40) {
+        eventually("node 3 leads nothing", PATIENCE, || {
+            let transfer = format!("CLUSTER TRANSFER {} 2", partition_of(&key));
+            cluster.ids().for_each(|id| drop(cluster.connect(id).say(&transfer)));
+            (cluster.leader_now(&key, 1) == Some(2)).then_some(())
+        });
+    }
+    let mut client = cluster.connect(1);
+    cluster.pause(3);
+    let told = client.say("FLUSHALL");
+    assert!(told.starts_with("-CLUSTERDOWN") || told.starts_with("-TRYAGAIN"), "{told}");
+    for table in [0, 2] {
+        assert_eq!(on(&cluster, 1, table).say("SET key value"), "OK");
+    }
 }

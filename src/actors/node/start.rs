@@ -484,5 +484,6 @@ fn strength(class: Class) -> Strength {
         Durability::Interval => Survives::Process,
         Durability::Sync => Survives::Power,
     };
-    Strength { copies: class.replicas, survives }
+    // Each copy of an eventual table has a log of its own, which is out of reach with its node.
+    Strength { copies: if class.is_eventual() { 1 } else { class.replicas }, survives }
 }

@@ -86,7 +86,7 @@ impl<M: Machine> Partition<M> {
         let Some(intent) = self.replica.intents().get(&txn) else { return };
         let waiting = self.polls.entry(txn).or_insert_with(|| intent.asked_by(self.id));
         if waiting.is_empty() {
-            return self.close_poll(txn, Verdict::Commit, effects);
+            return self.find_committed(txn, effects);
         }
         let poll = ToPartition::Poll { txn, asker: Some(self.id) };
         effects.extend(waiting.iter().map(|id| PartitionEffect::Partition(*id, poll.clone())));
@@ -97,24 +97,40 @@ impl<M: Machine> Partition<M> {
         txn: TxnId,
         from: PartitionId,
         knowledge: Knowledge,
+        now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
         let Some(waiting) = self.polls.get_mut(&txn) else { return };
         waiting.retain(|id| *id != from);
         match knowledge {
             Knowledge::Undecided if !waiting.is_empty() => {}
-            Knowledge::Undecided | Knowledge::Committed => {
-                self.close_poll(txn, Verdict::Commit, effects)
-            }
-            Knowledge::Aborted => self.close_poll(txn, Verdict::Abort, effects),
+            Knowledge::Undecided | Knowledge::Committed => self.find_committed(txn, effects),
+            Knowledge::Aborted => self.find_aborted(txn, now, effects),
         }
     }
 
-    fn close_poll(&mut self, txn: TxnId, verdict: Verdict, effects: &mut Vec<PartitionEffect>) {
+    fn find_committed(&mut self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
         let Some(intent) = self.replica.intents().get(&txn) else { return };
         for participant in intent.participants.iter().filter(|id| **id != self.id) {
-            self.tell(txn, verdict, *participant, effects);
+            self.tell(txn, Verdict::Commit, *participant, effects);
         }
-        self.learn(txn, verdict, effects);
+        self.learn(txn, Verdict::Commit, effects);
+    }
+
+    /// A voter also refuses what it has committed and forgotten, once a later leader of the primary has
+    /// confirmed it. So the others are told by way of the log, which shows that there is no such leader.
+    fn find_aborted(&mut self, txn: TxnId, now: Now, effects: &mut Vec<PartitionEffect>) {
+        let Some(intent) = self.replica.intents().get(&txn) else { return };
+        let mut others = intent.participants.clone();
+        others.retain(|id| *id != self.id);
+        self.learn(txn, Verdict::Abort, effects);
+        for asker in others {
+            self.propose(
+                Mutation::Decide(txn, Verdict::Abort),
+                Completion::Tell { txn, asker },
+                now,
+                effects,
+            );
+        }
     }
 }

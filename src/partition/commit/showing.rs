@@ -139,15 +139,4 @@ impl<M: Machine> Partition<M> {
             self.busy.insert(txn);
         }
     }
-
-    /// Whether such a script holds any of these claims.
-    pub fn is_busy(&self, claims: &[Claim]) -> bool {
-        self.busy.iter().any(|txn| claims.iter().any(|claim| self.locks.is_in_the_way(*txn, claim)))
-    }
-
-    /// The transaction that a message begins, if such a script is in its way.
-    pub fn meets_busy(&self, message: &ToPartition) -> Option<TxnId> {
-        let (txn, share) = message.share().filter(|_| !self.busy.is_empty())?;
-        (!self.busy.contains(&txn) && self.is_busy(&share_claims::<M>(share))).then_some(txn)
-    }
 }

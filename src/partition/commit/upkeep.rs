@@ -2,6 +2,7 @@
 //! and locks whose Coordinator is lost or silent.
 
 use crate::batch::machine::Machine;
+use crate::batch::refusal::Refusal;
 use crate::ids::{Incarnation, Millis, NodeId, Now, TxnId};
 use crate::partition::journal::Completion;
 use crate::partition::replica::Mutation;
@@ -10,7 +11,9 @@ use crate::partition::{
     RESOLVE_INHERITED_AFTER_MS,
 };
 use crate::rules::{Rule, kept};
-use crate::txn::protocol::{ToCoordinator, ToPartition, Verdict};
+use crate::txn::claims::share_claims;
+use crate::txn::coordinator::DECIDE_MAX_MS;
+use crate::txn::protocol::{Claim, Granule, ToCoordinator, ToPartition, Verdict};
 
 impl<M: Machine> Partition<M> {
     /// A node began a life: nothing of its earlier ones may prepare any more.
@@ -58,6 +61,7 @@ impl<M: Machine> Partition<M> {
         let intents = self.replica.intents();
         self.aged.retain(|txn, _| intents.contains_key(txn));
         self.inherited.retain(|txn| intents.contains_key(txn));
+        self.is_stuck = false;
         if !self.is_led_here() {
             self.replica.forget_watches(self.replica.stamped());
             return;
@@ -90,6 +94,7 @@ impl<M: Machine> Partition<M> {
                 false => (RESOLVE_AFTER_MS, REPEAT_AFTER_MS),
             };
             let (age, due) = due(txn, intent.since, first);
+            self.is_stuck |= age >= DECIDE_MAX_MS;
             let old = age >= patience || self.polls.contains_key(txn);
             if (old || coordinator_lost) && due && kept(Rule::OldIntentsAsk) {
                 ask.push((*txn, intent.primary, intent.primary_life));
@@ -109,6 +114,29 @@ impl<M: Machine> Partition<M> {
                 effects.push(PartitionEffect::Partition(primary, ask));
             }
         }
+    }
+
+    /// Why these claims are not worth a wait: a long script has one of them; or they are of the whole
+    /// partition, so that all other keys would wait with them for an intent that is in doubt.
+    pub(in crate::partition) fn futility(&self, claims: &[Claim]) -> Option<Refusal> {
+        let is_in_the_way =
+            |txn: &TxnId| claims.iter().any(|claim| self.locks.is_in_the_way(*txn, claim));
+        if self.busy.iter().any(is_in_the_way) {
+            return Some(Refusal::Busy);
+        }
+        (self.is_stuck && claims.iter().any(|claim| claim.granule == Granule::Whole))
+            .then_some(Refusal::Locked)
+    }
+
+    /// The answer to a message whose claims are not worth a wait.
+    pub fn answer_futile(&self, message: &ToPartition) -> Option<PartitionEffect> {
+        let (txn, share) = message.share().filter(|_| self.is_stuck || !self.busy.is_empty())?;
+        let answer = match self.futility(&share_claims::<M>(share))? {
+            Refusal::Busy if !self.busy.contains(&txn) => ToCoordinator::Busy { txn },
+            Refusal::Locked if !self.held.contains_key(&txn) => ToCoordinator::Stuck { txn },
+            _ => return None,
+        };
+        Some(PartitionEffect::Coordinator(txn.node, answer))
     }
 
     /// Tells of commits again that have not been confirmed for a while. Most are in time, so no note

@@ -20,6 +20,9 @@ use crate::txn::protocol::{Ended, Mode, ToPartition, Verdict};
 /// for once an intent is applied its replies cannot be worked out again.
 const POLL_AGAIN_MS: u64 = 100;
 
+/// The same after a wound. No leader is lost then, and each poll has a long vote worked out once more.
+const WOUND_AGAIN_MS: u64 = 1_000;
+
 /// How long the replies of an attempt are waited for that is known to be committed. A leader that has
 /// handed its office over may be heard later than its successor.
 const REPLIES_WAIT_MS: u64 = 1_000;
@@ -219,10 +222,12 @@ impl<M: Machine> Transactions<M> {
         if poll.unreached.iter().any(may_arrive) {
             poll.until = waited + DECIDE_MAX_MS;
         }
+        let again_ms =
+            if matches!(poll.urge, Urge::Wound) { WOUND_AGAIN_MS } else { POLL_AGAIN_MS };
         if poll.until <= waited {
             let missing = ballot.waiting.first().copied().unwrap_or(txn.primary);
             self.give_up(id.sequence, Ended::Unknown(Refusal::Unknown(missing)), effects);
-        } else if poll.asked + POLL_AGAIN_MS <= waited {
+        } else if poll.asked + again_ms <= waited {
             let urge = poll.urge;
             ballot.poll(id, urge, waited, effects);
         }
