@@ -48,6 +48,10 @@ const DROP_EVERY: Duration = Duration::from_millis(50);
 /// Between two writes, entries are read back for as long as the first write took, or for this long.
 const READ_FOR: Duration = Duration::from_millis(1);
 
+/// For how long one fetch may keep writes waiting, and the entries between two looks at the clock.
+const FETCH_FOR: Duration = Duration::from_millis(10);
+const READ_ENTRIES: u64 = 16;
+
 /// Records that may wait in a mailbox, in messages: a Bucket has at most a few under way.
 const MAILBOX: usize = 1 << 16;
 
@@ -299,9 +303,14 @@ impl Log {
         self.flush();
         let until = Instant::now() + begun.elapsed().max(READ_FOR);
         while let Some(Read { bucket, partition, fetch }) = self.reads.pop_front() {
-            let Fetch { low, high, bytes_max, .. } = fetch;
-            let entries = match self.log.read_entries(partition, low, high, bytes_max as usize) {
+            let entries = match self.read(partition, fetch) {
                 Ok(entries) => entries,
+                // The tables have what it said, and a new snapshot keeps that.
+                Err(error @ Error::Corrupt { .. }) => {
+                    log::error!(target: "log", "{error}; the follower is sent a snapshot");
+                    self.buckets.iter().for_each(|one| one.do_send(Pinned(vec![partition])));
+                    Vec::new()
+                }
                 Err(error) => return (self.stop)(&error.to_string()),
             };
             if let Some(bucket) = self.buckets.get(bucket) {
@@ -309,6 +318,22 @@ impl Log {
             }
             if Instant::now() >= until {
                 break;
+            }
+        }
+    }
+
+    /// The first entries of a fetch, as many as can be read in [`FETCH_FOR`].
+    fn read(&self, partition: PartitionId, fetch: Fetch) -> Result<Vec<(u64, Bytes)>> {
+        let (mut entries, mut room, begun) = (Vec::new(), fetch.bytes_max as usize, Instant::now());
+        loop {
+            let low = fetch.low + entries.len() as u64;
+            let more =
+                self.log.read_entries(partition, low, fetch.high.min(low + READ_ENTRIES), room)?;
+            let is_last = (more.len() as u64) < READ_ENTRIES || begun.elapsed() >= FETCH_FOR;
+            room = room.saturating_sub(more.iter().map(|(_, entry)| entry.len()).sum());
+            entries.extend(more);
+            if is_last {
+                return Ok(entries);
             }
         }
     }

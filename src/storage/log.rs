@@ -166,6 +166,9 @@ const LOG_PER_SNAPSHOTS: u64 = 2;
 /// whole: a snapshot is written once, a copy each time that the log comes round.
 const CHEAP_PART: u64 = 4;
 
+/// Groups that make no snapshot are copied forward once they need no more than this part of the log.
+const OUTGROWN_PART: u64 = 4;
+
 /// A dropped segment, or one in the making: what the next segment is made of.
 const SPARE: &str = "spare";
 
@@ -273,7 +276,22 @@ impl<D: Disk> SegmentLog<D> {
 
     /// Whether the log is so long that its oldest segment is worth snapshots and copies.
     pub fn is_long(&self) -> bool {
-        self.usage().written > self.options.long_bytes.max(self.allowed_by_snapshots())
+        self.usage().written > self.long_bytes()
+    }
+
+    fn long_bytes(&self) -> u64 {
+        self.options.long_bytes.max(self.allowed_by_snapshots())
+    }
+
+    /// Whether the snapshots of these groups are waited for no longer: one without a leader makes none.
+    /// The log is twice too long, and all that they need is a small part of it.
+    fn has_outgrown(&self, holders: &[(PartitionId, usize)]) -> bool {
+        let written = self.usage().written;
+        let needs_little = |(group, _): &(PartitionId, usize)| {
+            let little = written / OUTGROWN_PART / holders.len() as u64;
+            self.index.group(*group).is_none_or(|log| !log.needs_more_than(little))
+        };
+        written / 2 > self.long_bytes() && holders.iter().all(needs_little)
     }
 
     /// Whether a log that goes on being written to is better not collected now. Snapshots set many
@@ -305,6 +323,9 @@ impl<D: Disk> SegmentLog<D> {
         }
         // What is needed of the segment that is written to still grows.
         let may_copy_much = self.is_long() && !is_current;
+        if self.held_by.as_ref().is_some_and(|holders| self.has_outgrown(holders)) {
+            self.held_by = Some(Vec::new());
+        }
         if let Some(holders) = &self.held_by
             && !(holders.is_empty() && may_copy_much)
         {
@@ -316,6 +337,9 @@ impl<D: Disk> SegmentLog<D> {
         let is_much = bytes > self.copied_bytes_max();
         if is_much && self.held_by.is_none() {
             collected.held_by = self.holders(&needed);
+            if self.has_outgrown(&collected.held_by) {
+                collected.held_by.clear();
+            }
             self.held_by = (!is_current).then(|| collected.held_by.clone());
             if !(collected.held_by.is_empty() && may_copy_much) {
                 return Ok(collected);

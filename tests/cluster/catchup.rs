@@ -2,6 +2,7 @@
 
 use crate::harness::{Client, Cluster, PARTITIONS, PATIENCE, eventually, partition_of};
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -228,6 +229,29 @@ fn a_node_behind_what_memory_keeps_catches_up_from_the_log_on_disk() {
     cluster.key_led_by(3, "key");
     cluster.kill(1);
     check(&mut cluster.connect(3), KEYS, 1);
+}
+
+#[test]
+fn a_leader_that_cannot_read_an_old_entry_sends_a_snapshot() {
+    const KEYS: usize = 600;
+    let mut cluster = replicated_with("segment: 8MiB, retain: 0");
+    start(&mut cluster, 1..=3);
+    write(&mut cluster.connect(1), 100, 0);
+    cluster.kill(3);
+    write(&mut cluster.connect(1), KEYS, 1);
+    let damaged = value(7, 1).into_bytes();
+    for id in [1, 2] {
+        eventually("memory keeps nothing", PATIENCE, || {
+            figures(&cluster, id, "log_bytes")?.iter().all(|bytes| *bytes == 0).then_some(())
+        });
+        let path = newest_segment(&cluster, id);
+        let at = memchr::memmem::find(&fs::read(&path).unwrap(), &damaged).expect("the value");
+        let file = fs::OpenOptions::new().write(true).open(path).unwrap();
+        file.write_all_at(b"?", at as u64).and_then(|()| file.sync_all()).unwrap();
+    }
+    start(&mut cluster, [3]);
+    cluster.wait_log(3, &["goes on from a snapshot"]);
+    cluster.ids().for_each(|id| check(&mut cluster.connect(id), KEYS, 1));
 }
 
 #[test]

@@ -188,6 +188,25 @@ fn a_group_that_needs_much_of_an_old_segment_is_named() {
 }
 
 #[test]
+fn a_group_that_makes_no_snapshot_does_not_keep_the_log_growing() {
+    let disk = FaultyDisk::new(1);
+    let (mut log, _) = open(&disk).expect("a log");
+    log.options.long_bytes = 50_000;
+    for index in 1..=40 {
+        log.write(&entry(IDLE, index, &[index as u8; 200])).expect("written");
+    }
+    let written = log.read_entries(IDLE, 1, 41, usize::MAX).expect("read");
+    for index in 1..=600 {
+        let mut records = entry(BUSY, index, &[7; 1_000]);
+        records.covered(BUSY, index);
+        log.write(&records).expect("written");
+        log.collect().expect("collected");
+    }
+    assert!(log.usage().written < 200_000, "{:?}", log.usage());
+    assert_eq!(log.read_entries(IDLE, 1, 41, usize::MAX).expect("read"), written);
+}
+
+#[test]
 fn a_short_log_of_a_large_group_is_copied_in_steps_once_the_log_is_long() {
     let disk = FaultyDisk::new(1);
     let (mut log, _) = open(&disk).expect("a log");
