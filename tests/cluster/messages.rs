@@ -122,10 +122,10 @@ fn messages_come_once_and_in_order_whatever_breaks() {
             .collect();
 
         let settle = |cluster: &Cluster| {
-            // All nodes know both subscribers again.
+            // All nodes know both subscribers again, on each of the arbiters that take connections in turn.
             eventually("the registries are whole", PATIENCE, || {
-                let mut counts =
-                    cluster.ids().map(|id| cluster.connect(id).say("PUBSUB NUMSUB news"));
+                let asked = cluster.ids().flat_map(|id| [id; 4]);
+                let mut counts = asked.map(|id| cluster.connect(id).say("PUBSUB NUMSUB news"));
                 counts.all(|count| count == "[\"news\" 2]").then_some(())
             });
             calm.fetch_add(1, Ordering::SeqCst);
