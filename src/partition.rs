@@ -224,6 +224,8 @@ struct LockOwner {
     unlogged: Option<Term>,
     /// When unlogged locks were set, or last asked about, in ms of the monotonic clock.
     since: u64,
+    /// The stamp at which it was shown the whole partition.
+    moment: Option<Millis>,
 }
 
 /// For how long a transaction has been open here, in ms of this leader's monotonic clock: what an
@@ -810,7 +812,7 @@ impl<M: Machine> Partition<M> {
         for claim in &claims {
             self.locks.hold(claim, txn, age);
         }
-        let replaced = self.held.insert(txn, LockOwner { claims, unlogged, since });
+        let replaced = self.held.insert(txn, LockOwner { claims, unlogged, since, moment: None });
         assert!(replaced.is_none(), "a transaction locks a partition once");
     }
 

@@ -139,8 +139,8 @@ impl Holdings {
         }
     }
 
-    /// Whether time has told on the first keys while the last ones were locked. It cannot have been seen from
-    /// outside once a whole table has been looked through, for all of that was locked before.
+    /// Whether time has told on the first keys while the last ones were locked. It stands still in a table
+    /// that is looked through.
     pub(super) fn is_stale(&self) -> bool {
         let fresh_until = self.first_due.min(self.first_heard.saturating_add(MOMENT_MS));
         self.last_heard >= fresh_until && self.glances.is_empty()

@@ -23,6 +23,9 @@ pub(super) const NO_MEMORY: &str =
 /// The clock is looked at after so many quick commands, and after each of the others.
 const CALLS_BETWEEN_LOOKS: u32 = 16;
 
+/// The first so many writes of a run are not timed, if they are of the quick kind.
+const UNTIMED_WRITES_MAX: usize = 8;
+
 /// Lines that one run may log, and the bytes of each.
 const LINES_MAX: u32 = 100;
 const LINE_BYTES_MAX: usize = 1 << 10;
@@ -147,7 +150,9 @@ impl<'a> ScriptHost<'a> {
         let begun = out.len();
         match spec.run {
             Run::Data(_) => {
-                let since = (spec.flags & (WRITE | FAST) == WRITE).then(|| self.around.elapsed());
+                let counts =
+                    spec.flags & FAST == 0 || self.workspace.effects().len() >= UNTIMED_WRITES_MAX;
+                let since = (spec.flags & WRITE != 0 && counts).then(|| self.around.elapsed());
                 let executed = self.workspace.execute(spec, argv, &self.place, self.source, out);
                 if let Some(since) = since {
                     self.workspace.note_time(self.around.elapsed().saturating_sub(since));

@@ -243,6 +243,19 @@ fn a_script_that_has_waited_for_a_key_sees_all_of_them_as_of_then() {
 }
 
 #[test]
+fn keys_that_a_script_has_listed_do_not_expire_under_it() {
+    let cluster = Cluster::start();
+    let mut client = cluster.connect(1);
+    eval(&mut client, "for n = 1, 1000 do redis.call('set', 'k' .. n, 1, 'px', n) end", &[], &[]);
+    let sum = "local sum = 0 for _, key in ipairs(redis.call('keys', 'k*')) do \
+        sum = sum + redis.call('get', key) end return sum";
+    eventually("all have expired", PATIENCE, || {
+        let told = eval(&mut client, sum, &[], &[]);
+        (told.parse::<u64>().expect(&told) == 0).then_some(())
+    });
+}
+
+#[test]
 fn a_transaction_whose_script_cannot_be_run_does_nothing() {
     let mut cluster = Cluster::start_in_memory_with("limits: { script_time: 600s }\n");
     let (mut client, key) = (cluster.connect(2), cluster.key_on(2, "k"));

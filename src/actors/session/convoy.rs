@@ -211,6 +211,7 @@ impl Carrier<'_> {
     fn spend(&mut self, begun: Instant, needs: JobNeeds) -> JobNeeds {
         let (place, max) = (self.job.place(), self.local.setup.limits.script_time);
         self.spent = match self.spent {
+            _ if matches!(needs, JobNeeds::Refresh) => (0, Duration::ZERO),
             (furthest, _) if place > furthest => (place, Duration::ZERO),
             (furthest, spent) => (furthest, spent + begun.elapsed()),
         };

@@ -78,6 +78,17 @@ impl<M: Machine> Partition<M> {
         held.claims.extend_from_slice(claims);
     }
 
+    /// The stamp of a grant. Time stands still for a transaction that has the whole partition, so a key
+    /// that was listed for it is still there when it asks for the value.
+    pub(super) fn moment_of(&mut self, lock: &Lock, now: Now) -> Millis {
+        let stamp = self.stamp(now);
+        let Some(held) = self.held.get_mut(&lock.txn) else { return stamp };
+        if lock.share.claims.iter().any(|claim| claim.granule == Granule::Whole) {
+            held.moment = Some(stamp);
+        }
+        held.moment.unwrap_or(stamp)
+    }
+
     /// The index from which the replica on the Coordinator's node shows the keys, if it is to do so.
     pub(super) fn refers(&mut self, lock: &Lock) -> Option<u64> {
         let may_refer = lock.mode == Mode::Interactive { may_refer: true };

@@ -72,7 +72,7 @@ impl<M: Machine> Partition<M> {
     }
 
     pub(super) fn grant(&mut self, lock: Box<Lock>, now: Now, effects: &mut Vec<PartitionEffect>) {
-        let stamp = self.stamp(now);
+        let stamp = self.moment_of(&lock, now);
         if !self.replica.is_unchanged(&lock.share.watched, stamp) {
             self.changed(lock.txn, effects);
             return;
