@@ -1,5 +1,6 @@
 """RQ, with its forking worker and its scheduler."""
 
+import faulthandler
 import time
 from datetime import UTC, datetime
 
@@ -7,6 +8,8 @@ from common import PACE, main, produce, url, work
 from redis import Redis
 from rq import Queue, Retry, Worker
 from rq.scheduler import RQScheduler
+
+TEARDOWN_SECONDS = 10
 
 connection = Redis.from_url(url())
 queue = Queue(connection=connection)
@@ -24,8 +27,15 @@ def result(handle):
     return value
 
 
+class BoundedWorker(Worker):
+    def teardown(self):
+        """A worker that quits with its node has been seen to hang here. This says where, and ends it."""
+        faulthandler.dump_traceback_later(TEARDOWN_SECONDS, exit=True)
+        super().teardown()
+
+
 def worker():
-    Worker([queue], connection=connection).work(with_scheduler=True, logging_level="WARNING")
+    BoundedWorker([queue], connection=connection).work(with_scheduler=True, logging_level="WARNING")
 
 
 def recover():
