@@ -20,6 +20,27 @@ nodes:
 # The address to listen on, where it is not the node's host: 0.0.0.0 is all of the machine's.
 # bind: 0.0.0.0
 
+# Who may come in (docs/security.md). Without these lines all is open, and a node listens on loopback
+# only. A secret is { file: PATH }, { env: NAME }, or text, which is warned of. A password may also be
+# { sha256: "HASH" }, or a list. Rules are those of Redis's ACL SETUSER; `default` is off unless it is named.
+# users:
+#   - { name: admin, password: { file: admin.pass }, rules: "~* &* +@all" }
+#   - { name: shop, password: { env: SHOP_PASSWORD }, rules: "~shop:* &shop:* +@all -@dangerous" }
+# requirepass: { file: default.pass }   # the user `default`, with all rights
+# acl_file: users.acl                   # or all users in Redis's form, in place of those two
+#
+# TLS on every port. `quorate --role certs certs` fills the folder, SIGHUP has it read again. A node with
+# `tls_client: PORT` in its line above speaks TLS there, and none at `client`.
+# tls:
+#   dir: certs                  # or ca, cert and key: three files, with {id} for the node's id
+#   clients: required           # optional: with and without TLS on one port; off
+#   client_certificates: false  # whether Redis clients need one; true where no user is declared
+#   peers: true                 # mutual, between nodes
+#   http: true
+# secret: { file: cluster.pass }        # nodes prove it to each other, with or without TLS
+# http_token: { file: http.pass }       # opens all paths of HTTP
+# insecure: false                       # true: listen beyond loopback although ports are open
+
 # Where the nodes keep their data: node 2 in data/node-2, and so on. A relative path starts at the
 # process's working directory; --data DIR goes before it.
 data: ./data
@@ -92,6 +113,7 @@ tables:
 #   failover_wait: 5s     # waiting for a partition without a leader; 0 is refused at once
 #   script_memory: 256MiB # of Lua, for one script
 #   script_time: 30s      # a script that runs longer is stopped, and has no effect
+#   login: 30s            # for a client to shake hands and log in
 
 # off, error, warn, info, debug or trace; lines go to standard error.
 # log: { level: info }

@@ -5,8 +5,12 @@
 //! A fuzzer does not guess checksums. Where bytes have them, each input is read twice: as it is, and
 //! with the checksums put right, to see what is made of nonsense that a checksum vouches for.
 
+use quorate::access::user::User;
+use quorate::access::users::Users;
 use quorate::batch::machine::Machine;
 use quorate::batch::{Batch, Layout, OpHead};
+use quorate::cluster::challenge::{Challenge, ChallengeSide, ClusterSecret};
+use quorate::command::argv::ArgvBuf;
 use quorate::command::dump::sealed;
 use quorate::command::{Redis, spec};
 use quorate::ids::{Millis, NodeId, PartitionId, TableIndex, TxnId};
@@ -521,5 +525,38 @@ pub fn records(data: &[u8]) {
         let sum = crc32fast::hash(&segment[12..HEADER_BYTES]);
         segment[8..12].copy_from_slice(&sum.to_le_bytes());
         recover(&segment);
+    }
+}
+
+/// Rules of `ACL SETUSER`, a line each, and a last line with a command. A user is the same once it was
+/// stored and read again, and the quick check allows nothing that the whole one denies.
+pub fn rules(data: &[u8]) {
+    let mut lines: Vec<&[u8]> = data.split(|byte| *byte == b'\n').collect();
+    let command: ArgvBuf = lines.pop().unwrap_or_default().split(|byte| *byte == b' ').collect();
+    drop(Users::parse(data));
+    let Ok(user) = User::new(b"u").and_then(|user| user.with(lines)) else { return };
+    assert_eq!(User::parse(b"u", &user.rules()).as_ref(), Ok(&user));
+    if let Some(spec) = spec::find(command.argv()) {
+        let (rights, argv) = (user.rights(), command.argv());
+        let is_allowed = rights.check(spec, argv).is_ok();
+        assert!(is_allowed || !rights.surely_allow(spec, argv) && !rights.allow_everything());
+    }
+}
+
+/// What a stranger sends in the handshake between nodes, on either side. It is never taken for a node, and
+/// a listener tells it nothing but its nonce.
+pub fn handshakes(data: &[u8]) {
+    let secret = ClusterSecret::new("c", b"not in the corpus");
+    for side in [ChallengeSide::Listener, ChallengeSide::Dialler] {
+        let ((mut challenge, mut said), mut rest) =
+            (Challenge::begin(&secret, side, NodeId(1), [7; 32]), data);
+        while let Some(heard) = rest.split_off(..challenge.awaits().expect("it is not proven"))
+            && let Ok(answer) = challenge.hear(heard)
+        {
+            said.extend(answer);
+        }
+        assert!(side == ChallengeSide::Dialler || said.is_empty() || said == [7; 32]);
+        // In an open cluster its introduction is read.
+        drop(frame::first(&mut rest.to_vec()));
     }
 }

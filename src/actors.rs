@@ -21,3 +21,4 @@ pub mod recovery;
 pub mod runner;
 pub mod session;
 pub mod submission;
+pub mod users;

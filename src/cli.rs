@@ -5,15 +5,19 @@
 
 mod admin;
 pub mod bench;
+mod certs;
 mod chat;
 mod client;
 mod clock;
 mod descriptors;
 mod failpoint;
 mod local;
+mod login;
 mod node;
 mod output;
+mod protection;
 mod run;
+mod supervisor;
 
 use clap::Command;
 use std::ffi::OsString;
@@ -34,7 +38,7 @@ struct Role {
     run: fn(&clap::ArgMatches) -> ExitCode,
 }
 
-const ROLES: [Role; 6] = [
+const ROLES: [Role; 7] = [
     Role {
         name: "local",
         about: "a whole cluster in this process, on loopback (the default)",
@@ -70,6 +74,12 @@ const ROLES: [Role; 6] = [
         about: "a chat server on a cluster, and its client for the terminal",
         command: chat::command,
         run: chat::run,
+    },
+    Role {
+        name: "certs",
+        about: "an authority and certificates, for a cluster that has none",
+        command: certs::command,
+        run: certs::run,
     },
 ];
 

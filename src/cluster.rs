@@ -4,8 +4,10 @@
 //! leads it. [`barrier`] decides when all nodes are there and the
 //! cluster is formed, [`link`] whether another node can be reached and until when what it asks is
 //! served, [`suspects`] what becomes of replicas that may have lost what they acknowledged.
+//! [`challenge`] keeps out a node that does not know the cluster's secret.
 
 pub mod barrier;
+pub mod challenge;
 pub mod link;
 pub mod slots;
 pub mod suspects;

@@ -8,6 +8,7 @@
 //!
 //! Everything here is pure: no sockets, mailboxes or clocks.
 
+pub mod acl;
 mod admin;
 pub mod argv;
 mod bits;
@@ -16,8 +17,8 @@ mod blocking;
 pub mod catalog;
 pub mod client;
 mod cluster;
-mod connection;
-mod describe;
+pub mod connection;
+pub mod describe;
 mod double;
 pub mod dump;
 pub mod effects;
@@ -128,7 +129,8 @@ use fallible;
 
 const SYNTAX: &str = "ERR syntax error";
 const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
-const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
+/// The error for an argument that should be a number.
+pub const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 
 /// The Redis commands as a partition runs them.
 #[derive(Debug)]
@@ -503,7 +505,8 @@ pub fn is_http(argv: Argv<'_>) -> bool {
     [&b"post"[..], b"host:"].iter().any(|name| argv.name().eq_ignore_ascii_case(name))
 }
 
-fn wrong_arity_text(name: &str) -> String {
+/// The error for a command with too few or too many words.
+pub fn wrong_arity_text(name: &str) -> String {
     format!("ERR wrong number of arguments for '{name}' command")
 }
 

@@ -15,11 +15,13 @@ mod limits;
 mod placement;
 mod read;
 mod replication;
+mod security;
 mod table;
 mod yaml;
 
 pub use limits::Limits;
 pub use replication::{HEARTBEATS_PER_ELECTION, Replication};
+pub use security::{Encryption, Secret, Security, Tls};
 pub use table::{COPIES_MAX, Class, Conflict, Durability, Mode, REPLICAS, Table};
 
 use crate::error::{Error, Result};
@@ -74,6 +76,8 @@ pub struct Config {
     pub arbiters: usize,
     /// The greatest of everything that clients can make great.
     pub limits: Limits,
+    /// Who may come in.
+    pub security: Security,
     /// What is logged.
     pub log_level: LevelFilter,
     /// The file that says so; none where there is none.
@@ -89,6 +93,8 @@ pub struct Node {
     pub host: String,
     /// Its port for Redis clients.
     pub client: u16,
+    /// Another one that speaks TLS; `client` then does not.
+    pub tls_client: Option<u16>,
     /// Its port for the other nodes.
     pub peer: u16,
     /// Its port for HTTP.
@@ -139,21 +145,9 @@ impl Node {
 impl Config {
     /// Reads a file.
     pub fn load(path: &Path) -> Result<Config> {
-        let unreadable = |why: &dyn fmt::Display| {
-            Error::Config(format!("cannot read {}: {why}", path.display()))
-        };
-        let mut bytes = Vec::new();
-        // A device never ends, whatever it says its length is.
-        let read = File::open(path)
-            .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
-            .map_err(|cause| unreadable(&cause))?;
-        if read as u64 > FILE_BYTES_MAX {
-            let kilobytes = FILE_BYTES_MAX >> 10;
-            return Err(unreadable(&format!(
-                "it has more than {kilobytes} KiB, no cluster.yaml has"
-            )));
-        }
-        let text = String::from_utf8(bytes).map_err(|_| unreadable(&"it is not text in UTF-8"))?;
+        let bytes = read_bounded(path, "cluster.yaml")?;
+        let text =
+            String::from_utf8(bytes).map_err(|_| unreadable(path, "it is not text in UTF-8"))?;
         let config = Config::parse(&path.display().to_string(), &text)?;
         // Redis tells the whole path.
         let file = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
@@ -186,6 +180,7 @@ impl Config {
             id: NodeId(i),
             host: "127.0.0.1".to_owned(),
             client: base + i,
+            tls_client: None,
             peer: base + 100 + i,
             http: base + 200 + i,
         };
@@ -202,6 +197,7 @@ impl Config {
             bind: None,
             arbiters: 1,
             limits: Limits::default(),
+            security: Security::default(),
             log_level: LevelFilter::Info,
             file: None,
         })
@@ -289,7 +285,7 @@ impl Config {
     /// `placement` is the text of which nodes hold what.
     pub fn digest(&self, placement: &str) -> u64 {
         let mut text = format!("partitions={}\nplacement={placement}\n", self.partitions);
-        for Node { id, host, client, peer, http } in &self.nodes {
+        for Node { id, host, client, peer, http, .. } in &self.nodes {
             // Writing to a string cannot fail.
             let _ = writeln!(text, "node={id},{host},{client},{peer},{http}");
         }
@@ -332,6 +328,24 @@ impl Config {
             ("tables", words(tables.collect())),
         ]
     }
+}
+
+fn unreadable(path: &Path, why: impl fmt::Display) -> Error {
+    Error::Config(format!("cannot read {}: {why}", path.display()))
+}
+
+/// Reads a short file of some kind.
+fn read_bounded(path: &Path, kind: &str) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    // A device never ends, whatever it says its length is.
+    let read = File::open(path)
+        .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
+        .map_err(|cause| unreadable(path, cause))?;
+    if read as u64 > FILE_BYTES_MAX {
+        let kilobytes = FILE_BYTES_MAX >> 10;
+        return Err(unreadable(path, format!("it has more than {kilobytes} KiB, no {kind} has")));
+    }
+    Ok(bytes)
 }
 
 /// All tables, without names and of one class.

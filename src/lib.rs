@@ -1,7 +1,7 @@
 //! Quorate: a distributed hash table that speaks the Redis protocol and commits across nodes.
 //!
 //! Decisions are plain synchronous code: in [`store`], [`batch`], [`txn`], [`consensus`], [`partition`],
-//! [`cluster`], [`command`] and [`scripting`]. Mailboxes are in [`actors`], bytes in [`net`] and [`storage`].
+//! [`cluster`], [`command`], [`access`] and [`scripting`]. Mailboxes are in [`actors`], bytes in [`net`] and [`storage`].
 //! ARCHITECTURE.md is the map.
 
 #![cfg_attr(test, allow(clippy::disallowed_macros, reason = "a test may print what it has found"))]
@@ -37,6 +37,7 @@ pub fn keep_freed_memory() {
     };
 }
 
+pub mod access;
 pub mod actors;
 pub mod batch;
 pub mod cli;

@@ -58,7 +58,6 @@ pub fn init(level: LevelFilter, clock: fn() -> crate::ids::Millis) -> Result<(),
             let line = line(clock().0, record.level(), NODE.get(), record.target(), message);
             out.finish(format_args!("{line}"));
         })
-        .level(level)
         .chain(fern::Output::call(|record| {
             if let Some(queue) = QUEUE.get() {
                 queue.offer(record.args().to_string());
@@ -66,6 +65,8 @@ pub fn init(level: LevelFilter, clock: fn() -> crate::ids::Millis) -> Result<(),
         }))
         .apply()
         .map_err(|error| error.to_string())?;
+    // Here and not in the dispatcher, so that it can be changed.
+    log::set_max_level(level);
     QUEUE.set(queue).map_err(|_| "the process has a logger already".to_owned())?;
     // A handle of its own: the lock of the standard one may be held by a thread that waits for a
     // reader.

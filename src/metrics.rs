@@ -21,6 +21,10 @@ pub struct Counters {
     pub others: u64,
     /// Requests that were answered with an error.
     pub errors: u64,
+    /// Logins and TLS handshakes that have failed.
+    pub logins_failed: u64,
+    /// Commands that the rules of their user do not allow.
+    pub denied: u64,
     /// Clients that connected.
     pub connections_opened: u64,
     /// Bytes read from clients.
@@ -37,6 +41,8 @@ impl Counters {
         self.transactions += other.transactions;
         self.others += other.others;
         self.errors += other.errors;
+        self.logins_failed += other.logins_failed;
+        self.denied += other.denied;
         self.connections_opened += other.connections_opened;
         self.bytes_in += other.bytes_in;
         self.bytes_out += other.bytes_out;
@@ -50,6 +56,8 @@ impl Counters {
             transactions: self.transactions - before.transactions,
             others: self.others - before.others,
             errors: self.errors - before.errors,
+            logins_failed: self.logins_failed - before.logins_failed,
+            denied: self.denied - before.denied,
             connections_opened: self.connections_opened - before.connections_opened,
             bytes_in: self.bytes_in - before.bytes_in,
             bytes_out: self.bytes_out - before.bytes_out,
@@ -137,6 +145,8 @@ pub struct Snapshot {
     pub connected: u64,
     /// Clients refused because there were too many.
     pub refused: u64,
+    /// Connections to the port for nodes that have not proven to be one.
+    pub strangers: u64,
     /// Batches that its Buckets executed.
     pub batches: u64,
     /// Operations that its Buckets executed, those of other nodes' clients among them.
@@ -274,6 +284,12 @@ pub fn prometheus(snapshot: &Snapshot) -> String {
     metric("commands_total", "counter", "Commands of clients of this node.", &commands);
     let one = |value| [("", value)];
     metric("errors_total", "counter", "Requests answered with an error.", &one(counters.errors));
+    let denied = [
+        ("{what=\"login\"}", counters.logins_failed),
+        ("{what=\"command\"}", counters.denied),
+        ("{what=\"peer\"}", snapshot.strangers),
+    ];
+    metric("denied_total", "counter", "Logins, commands and nodes that were not let in.", &denied);
     metric(
         "operations_total",
         "counter",

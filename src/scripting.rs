@@ -23,6 +23,8 @@ pub mod route;
 
 use self::call::{CallKind, ScriptCall};
 use self::host::ScriptHost;
+use crate::access::rights::Rights;
+use crate::access::user::{DEFAULT, User};
 use crate::batch::Op;
 use crate::batch::source::KeySource;
 use crate::cluster::slots::Atlas;
@@ -35,10 +37,15 @@ use crate::lua::{Interpreter, Interrupted, Invocation, LibraryInfo, ScriptFlags,
 use crate::store::collection::Thresholds;
 use crate::store::tables::KeyHasher;
 use smallvec::SmallVec;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The longest script or library: it is compiled in one turn of an arbiter.
 pub const SOURCE_BYTES_MAX: usize = 1 << 20;
+
+/// The rights of so many users are kept as they were read.
+const CALLERS_MAX: usize = 256;
 
 const TOO_DEAR: &[u8] =
     b"ERR the script's writes would keep every replica busy for seconds: it had no effect";
@@ -89,6 +96,8 @@ pub struct Evaluator {
     limits: ScriptLimits,
     /// Recycled: the command under way.
     words: ArgvBuf,
+    /// The rights of recent callers, by their rules.
+    callers: BTreeMap<Vec<u8>, Arc<Rights>>,
 }
 
 impl Evaluator {
@@ -96,7 +105,8 @@ impl Evaluator {
     pub fn new(atlas: Atlas, hasher: KeyHasher, limits: ScriptLimits) -> Evaluator {
         let interpreter = Interpreter::new(limits.memory);
         let workspace = Workspace::new(hasher, limits.written);
-        Evaluator { interpreter, workspace, atlas, hasher, limits, words: ArgvBuf::default() }
+        let (words, callers) = Default::default();
+        Evaluator { interpreter, workspace, atlas, hasher, limits, words, callers }
     }
 
     /// Says up to where collections are small.
@@ -144,11 +154,22 @@ impl Evaluator {
         if call.needs_memory() && source.room() == 0 {
             return self.fail(host::NO_MEMORY.as_bytes(), out);
         }
-        let Evaluator { interpreter, workspace, atlas, hasher, limits, words } = self;
+        let rights = Some(ScriptCall::restrictions(op))
+            .filter(|rules| !rules.is_empty())
+            .map(|rules| self.rights(rules));
+        let Evaluator { interpreter, workspace, atlas, hasher, limits, words, .. } = self;
         let (table, resp3, begun) = (op.head.table, op.head.resp3, out.len());
         let place = Placing { atlas, hasher: *hasher, table, resp3, key_bytes_max: limits.key };
         workspace.begin(call.seed, call.flags.has(ScriptFlags::ALLOW_OOM));
-        let mut host = ScriptHost::new(&call, workspace, place, *limits, source, around, words);
+        let mut host = ScriptHost::new(
+            (&call, rights.as_deref()),
+            workspace,
+            place,
+            *limits,
+            source,
+            around,
+            words,
+        );
         let all: SmallVec<[&[u8]; 16]> = ScriptCall::words(op).iter().collect();
         let (keys, args) = all.split_at(call.keys);
         let function = (call.kind == CallKind::Function).then(|| ScriptCall::function(op));
@@ -190,6 +211,19 @@ impl Evaluator {
             (Interrupted::Stopped, None) => too_much(written),
         };
         self.fail(error.as_bytes(), out)
+    }
+
+    /// The rights that rules give. Rules that cannot be read give none.
+    fn rights(&mut self, rules: &[u8]) -> Arc<Rights> {
+        if let Some(known) = self.callers.get(rules) {
+            return known.clone();
+        }
+        if self.callers.len() >= CALLERS_MAX {
+            self.callers.clear();
+        }
+        let rights =
+            User::parse(DEFAULT, rules).map(|user| user.rights().clone()).unwrap_or_default();
+        self.callers.entry(rules.to_vec()).or_insert(Arc::new(rights)).clone()
     }
 
     /// Answers a call that has had no effect.

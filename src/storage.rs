@@ -25,6 +25,7 @@ pub mod faulty;
 mod frame;
 mod index;
 pub mod log;
+pub mod private;
 pub mod record;
 mod recovery;
 pub mod reserve;

@@ -16,6 +16,8 @@
 #[path = "cluster/harness.rs"]
 mod harness;
 
+#[path = "differential/access.rs"]
+mod access;
 #[path = "differential/comparison.rs"]
 mod comparison;
 #[path = "differential/differences.rs"]

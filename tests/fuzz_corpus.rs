@@ -90,6 +90,16 @@ fn payloads_hold() {
     run("payloads", checks::payloads);
 }
 
+#[test]
+fn rules_hold() {
+    run("rules", checks::rules);
+}
+
+#[test]
+fn handshakes_hold() {
+    run("handshakes", checks::handshakes);
+}
+
 /// A target's input with its name.
 type Sample = (&'static str, &'static str, Vec<u8>);
 

@@ -17,7 +17,6 @@ use std::path::{Path, PathBuf};
 const MAY_KNOW: &[(&str, &[&str])] = &[
     ("ids", &[]),
     ("error", &["ids"]),
-    ("config", &["ids", "error"]),
     ("logging", &["ids"]),
     ("memory", &[]),
     ("metrics", &["ids"]),
@@ -32,11 +31,24 @@ const MAY_KNOW: &[(&str, &[&str])] = &[
     ("partition", &["ids", "rules", "store", "batch", "cluster", "txn", "consensus"]),
     ("lua", &[]),
     ("command", &["ids", "error", "store", "batch", "txn", "cluster", "pubsub", "lua"]),
+    ("access", &["ids", "store", "pubsub", "command"]),
     (
         "scripting",
-        &["ids", "store", "batch", "txn", "cluster", "pubsub", "partition", "lua", "command"],
+        &[
+            "ids",
+            "access",
+            "store",
+            "batch",
+            "txn",
+            "cluster",
+            "pubsub",
+            "partition",
+            "lua",
+            "command",
+        ],
     ),
     // What carries.
+    ("config", &["ids", "error", "access"]),
     ("storage", &["ids", "error"]),
     (
         "net",
@@ -51,6 +63,7 @@ const MAY_KNOW: &[(&str, &[&str])] = &[
             "cluster",
             "pubsub",
             "command",
+            "access",
         ],
     ),
     (
@@ -72,6 +85,7 @@ const MAY_KNOW: &[(&str, &[&str])] = &[
             "pubsub",
             "lua",
             "command",
+            "access",
             "scripting",
             "storage",
             "net",
@@ -92,6 +106,7 @@ const MAY_KNOW: &[(&str, &[&str])] = &[
             "partition",
             "cluster",
             "command",
+            "access",
             "storage",
             "net",
             "actors",
@@ -112,6 +127,7 @@ const PURE: &[&str] = &[
     "pubsub",
     "lua",
     "command",
+    "access",
     "scripting",
 ];
 
@@ -121,8 +137,9 @@ const PURE: &[&str] = &[
 const MET_IN: &[(&str, &[&str])] = &[
     ("actix", &["src/actors", "src/cli"]),
     ("actix_rt", &["src/actors", "src/cli"]),
+    ("aws_lc_rs", &["src/access/password", "src/cluster/challenge", "src/net/credentials"]),
     ("axum", &["src/net/http"]),
-    ("base64", &["src/net/http", "src/cli/admin/functions"]),
+    ("base64", &["src/net/http", "src/cli/admin"]),
     ("bytes", EVERYWHERE),
     ("clap", &["src/cli"]),
     ("crc32fast", &["src/storage", "src/command", "src/store/pages", "src/cli/admin"]),
@@ -144,7 +161,16 @@ const MET_IN: &[(&str, &[&str])] = &[
     ("hyper", &["src/net/http"]),
     ("hyper_util", &["src/net/http"]),
     ("itoa", &["src/lua", "src/command", "src/net"]),
-    ("libc", &["src/storage/disk", "src/cli/clock", "src/cli/descriptors", "src/lib"]),
+    (
+        "libc",
+        &[
+            "src/storage/disk",
+            "src/cli/clock",
+            "src/cli/descriptors",
+            "src/cli/protection",
+            "src/lib",
+        ],
+    ),
     ("libm", &["src/command/geo/geohash"]),
     ("log", EVERYWHERE),
     ("memchr", EVERYWHERE),
@@ -157,8 +183,11 @@ const MET_IN: &[(&str, &[&str])] = &[
     ("raft", &["src/consensus"]),
     ("rand_chacha", &["src/actors", "src/cli", "src/net/load"]),
     ("rand_core", &["src/actors", "src/cli", "src/net/load"]),
+    ("rcgen", &["src/cli/certs"]),
     ("rmp_serde", &["src/partition/record", "src/store/pages", "src/net/packet"]),
-    ("rpassword", &["src/cli/chat"]),
+    ("rpassword", &["src/cli/chat", "src/cli/login"]),
+    ("rustls", &["src/net/tls", "src/net/stream", "src/net/dial"]),
+    ("rustls_native_certs", &["src/net/tls"]),
     ("rustyline", &["src/cli/client"]),
     ("serde", EVERYWHERE),
     ("serde_bytes", EVERYWHERE),
@@ -167,8 +196,11 @@ const MET_IN: &[(&str, &[&str])] = &[
     ("sha1_smol", &["src/lua"]),
     ("slog", &["src/consensus"]),
     ("smallvec", EVERYWHERE),
+    ("subtle", &["src/access/password"]),
     ("tempfile", &["src/cli"]),
     ("tokio", &["src/actors", "src/cli", "src/net"]),
+    ("tokio_rustls", &["src/net/tls", "src/net/stream"]),
+    ("x509_parser", &["src/net/tls", "src/cli/certs"]),
 ];
 
 const EVERYWHERE: &[&str] = &["src"];
@@ -179,7 +211,7 @@ const PATHS: &[(&str, &[&str])] = &[
     ("std::net", &["src/net", "src/config", "src/cli"]),
     ("std::fs", &["src/config", "src/storage", "src/cli", "src/logging"]),
     ("std::process", &["src/main", "src/cli", "src/logging", "src/actors/metrics"]),
-    ("std::env", &["src/main", "src/cli", "src/actors/metrics"]),
+    ("std::env", &["src/main", "src/config/security", "src/cli", "src/actors/metrics"]),
     ("std::thread", &["src/cli", "src/config", "src/logging", "src/net/load", "src/storage/disk"]),
     ("std::sync::Mutex", &[]),
     ("std::sync::RwLock", &[]),
@@ -233,6 +265,23 @@ const TEST_FILES: &[&str] = &[
 /// Files that may hold one of [`CALLS`] all the same, each with its reason.
 const EXCUSED: &[(&str, &str)] = &[];
 
+/// The files that have `unsafe`, and why.
+const UNSAFE: &[(&str, &str)] = &[
+    ("src/actors/session.rs", "reads into a buffer that is not zeroed first"),
+    ("src/actors/session/blocked.rs", "the same, while a client waits"),
+    ("src/cli/clock.rs", "the standard library has no clock that counts suspension"),
+    ("src/cli/descriptors.rs", "nor limits of open files"),
+    ("src/cli/failpoint.rs", "nor a way to die as by kill -9"),
+    ("src/cli/protection.rs", "nor a way to forbid core dumps"),
+    ("src/lib.rs", "options of the allocator and of huge pages"),
+    ("src/lua/stack.rs", "Lua's interface is C"),
+    ("src/memory.rs", "an allocator"),
+    ("src/store/item.rs", "a key and its value in one allocation"),
+    ("src/store/shared.rs", "blocks with a count of owners, behind a thin pointer"),
+    ("src/store/table.rs", "prefetching"),
+    ("src/store/table/cell.rs", "a part of the hash in the spare bits of a pointer"),
+];
+
 /// Words that are no part of a finished source, comments included.
 const WORDS: &[&str] = &["TODO", "FIXME", "XXX", "HACK", "/work/", "/tmp/"];
 
@@ -262,6 +311,15 @@ fn the_sources_are_tidy() {
     }
     broken.sort();
     assert!(broken.is_empty(), "{} rules broken:\n{}", broken.len(), broken.join("\n"));
+}
+
+#[test]
+fn unsafe_code_is_only_where_its_reason_is_stated() {
+    let mut sources = read_sources(Path::new(env!("CARGO_MANIFEST_DIR")), "src");
+    sources.retain(|source| !places(&without_text(&source.text), "unsafe").is_empty());
+    let mut found: Vec<&str> = sources.iter().map(|source| source.path.as_str()).collect();
+    found.sort_unstable();
+    assert_eq!(found, UNSAFE.iter().map(|(path, _)| *path).collect::<Vec<_>>());
 }
 
 #[test]

@@ -28,6 +28,7 @@ mod socket;
 mod terminal;
 mod writer;
 
+pub use self::links::Access;
 pub use self::load::{Load, load};
 pub use self::server::{listen, serve};
 pub use self::site::Settings;

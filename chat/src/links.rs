@@ -5,10 +5,12 @@
 //! first whether they have happened ([`Links::transact`]).
 
 use crate::calls::Problem;
+use crate::site::Settings;
 use redis::aio::MultiplexedConnection;
 use redis::{
-    AsyncConnectionConfig, Client, ErrorKind, FromRedisValue, IntoConnectionInfo, Pipeline,
-    RedisConnectionInfo, RedisError, ServerErrorKind,
+    AsyncConnectionConfig, Client, ClientTlsConfig, ConnectionAddr, ErrorKind, FromRedisValue,
+    IntoConnectionInfo, Pipeline, RedisConnectionInfo, RedisError, ServerErrorKind,
+    TlsCertificates,
 };
 use std::cell::{Cell, RefCell};
 use std::ops::AsyncFnMut;
@@ -37,6 +39,45 @@ pub enum Kept {
     Surely,
     /// In the table that takes writes whatever is broken: who is here, and who is writing.
     Fleetingly,
+}
+
+/// How a chat server gets into a protected cluster.
+#[derive(Clone, Default)]
+pub struct Access {
+    /// A user of the cluster, and its password.
+    pub login: Option<(String, String)>,
+    /// The authority of the nodes in PEM, if they speak TLS.
+    pub authority: Option<Vec<u8>>,
+    /// A certificate to show, and its key.
+    pub identity: Option<(Vec<u8>, Vec<u8>)>,
+}
+
+impl std::fmt::Debug for Access {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Access").finish_non_exhaustive()
+    }
+}
+
+impl Access {
+    fn client(&self, host: String, port: u16, table: i64) -> Result<Client, RedisError> {
+        let mut settings = RedisConnectionInfo::default().set_db(table).set_skip_set_lib_name();
+        if let Some((user, password)) = &self.login {
+            settings = settings.set_username(user).set_password(password);
+        }
+        if self.authority.is_none() {
+            return Client::open((host, port).into_connection_info()?.set_redis_settings(settings));
+        }
+        let address = ConnectionAddr::TcpTls { host, port, insecure: false, tls_params: None };
+        let client_tls = self
+            .identity
+            .clone()
+            .map(|(client_cert, client_key)| ClientTlsConfig { client_cert, client_key });
+        let certificates = TlsCertificates { client_tls, root_cert: self.authority.clone() };
+        Client::build_with_tls(
+            address.into_connection_info()?.set_redis_settings(settings),
+            certificates,
+        )
+    }
 }
 
 /// A connection that all share, or the attempt to have one.
@@ -98,19 +139,17 @@ fn is_final(error: &RedisError) -> bool {
 }
 
 impl Links {
-    /// Connections to these nodes (`host:port`), to the tables of these numbers.
+    /// Connections to the nodes and tables that the settings name.
     ///
     /// # Errors
     /// When an address is none.
-    pub fn new(nodes: &[String], tables: [i64; 2]) -> Result<Links, String> {
+    pub fn new(Settings { nodes, tables, access, .. }: &Settings) -> Result<Links, String> {
         let client = |address: &str, table| -> Result<Client, String> {
             let refused = || format!("{address} is no address of a node: give HOST:PORT");
             let (host, port) = address.rsplit_once(':').ok_or_else(refused)?;
             let port: u16 = port.parse().map_err(|_| refused())?;
             let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-            let settings = RedisConnectionInfo::default().set_db(table).set_skip_set_lib_name();
-            let info = (host, port).into_connection_info().map_err(|_| refused())?;
-            Client::open(info.set_redis_settings(settings)).map_err(|_| refused())
+            access.client(host, port, table).map_err(|error| format!("{address}: {error}"))
         };
         let clients =
             |address: &String| Ok([client(address, tables[0])?, client(address, tables[1])?]);

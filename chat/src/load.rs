@@ -178,7 +178,7 @@ async fn send_straight(
     run: &str,
     tally: &Rc<RefCell<Tally>>,
 ) -> Result<Instant, String> {
-    let links = Rc::new(Links::new(&settings.nodes, settings.tables)?);
+    let links = Rc::new(Links::new(settings)?);
     let writers = Rc::new(Writers::start(&links));
     let refused = |problem: crate::calls::Problem| problem.text;
     let name = |number: usize| format!("load {run} {number}");

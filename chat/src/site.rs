@@ -39,6 +39,8 @@ pub struct Settings {
     pub advertise: Option<String>,
     /// The cluster's nodes: `host:port` of their client ports.
     pub nodes: Vec<String>,
+    /// How it gets in there.
+    pub access: crate::Access,
     /// The table for what must not be lost, and the one for who is here.
     pub tables: [i64; 2],
     /// Calls that a user may make in a second, about; twice as many at once.
@@ -69,7 +71,7 @@ impl Site {
         address: String,
         origins: watch::Sender<Arc<Vec<String>>>,
     ) -> Result<Rc<Site>, String> {
-        let links = Rc::new(Links::new(&settings.nodes, settings.tables)?);
+        let links = Rc::new(Links::new(settings)?);
         let (writers, hub) = (Writers::start(&links), Hub::start(&links));
         let burst = settings.calls.saturating_add(settings.calls.get());
         let site = Rc::new(Site {

@@ -11,6 +11,7 @@ use crate::actors::coordinator::{self, Coordinator};
 use crate::actors::dispatch::Dispatch;
 use crate::actors::lock_manager::{self, LockManager};
 use crate::actors::peer::Peer;
+use crate::actors::users::UserStore;
 use crate::cluster::topology::Topology;
 use crate::ids::Term;
 use crate::ids::{NodeId, PartitionId};
@@ -46,6 +47,8 @@ pub struct Book {
     pub coordinator: Addr<Coordinator>,
     /// This node's lock manager.
     pub locks: Addr<LockManager>,
+    /// This node's copy of the users.
+    pub users: Addr<UserStore>,
     /// This node's snapshots, if it keeps any.
     pub archive: Option<Addr<Archive>>,
     /// The destination of each other node, by its id.
@@ -91,6 +94,7 @@ impl Book {
         peers: BTreeMap<NodeId, Addr<Peer>>,
         coordinator: Addr<Coordinator>,
         locks: Addr<LockManager>,
+        users: Addr<UserStore>,
         archive: Option<Addr<Archive>>,
     ) -> Arc<Book> {
         let mut destinations: Vec<Recipient<Execute>> =
@@ -123,6 +127,7 @@ impl Book {
             peers,
             coordinator,
             locks,
+            users,
             archive,
             of_node,
             destinations,

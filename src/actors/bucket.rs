@@ -3,6 +3,7 @@
 //! Sessions are tasks on the Bucket's own arbiter, so a command for a key that lies here crosses
 //! no thread. The Bucket also gives its Sessions what they share ([`Local`]).
 
+mod access;
 mod copies;
 mod linger;
 mod messages;
@@ -12,10 +13,10 @@ mod report;
 mod scripts;
 
 pub use self::messages::{
-    Answer, Archived, Ask, Connect, Execute, Failure, ForPartitions, Granted, HandOver, Inform,
-    Invalidate, Learn, MailHeard, Mailed, Meet, NodeBusy, NodeDown, NodeSuspected, NodeUp, Observe,
-    Outcome, Raft, Reborn, Rejoin, Relive, Retire, Run, SendMail, Serve, Settle, Snapshot, Stand,
-    Wake, Watch, Wire,
+    Answer, Archived, Ask, Connect, Execute, Failure, ForPartitions, Granted, HandOver, Identify,
+    Inform, Invalidate, Learn, MailHeard, Mailed, Meet, NodeBusy, NodeDown, NodeSuspected, NodeUp,
+    Obey, Observe, Outcome, Raft, Reborn, Rejoin, Relive, Retire, Run, SendMail, Serve, Settle,
+    ShowDenials, Snapshot, Stand, Wake, Watch, Wire,
 };
 pub use self::moves::Move;
 pub use self::report::{PartitionReport, Report};
@@ -532,6 +533,7 @@ impl Handler<NodeUp> for Bucket {
         self.core.node_up(hello.node, hello.life, &mut self.out);
         if let Some(local) = &self.local {
             local.relinked(hello.node);
+            local.hope_for_users();
             local.mail_linked(hello.node, hello.life);
         }
         // It may have been away when these were elected.
@@ -601,7 +603,12 @@ impl Handler<Connect> for Bucket {
         let Some(local) = &self.local else { return };
         match TcpStream::from_std(connect.stream) {
             Ok(stream) => {
-                actix_rt::spawn(session::serve(stream, connect.client, local.clone()));
+                actix_rt::spawn(session::serve(
+                    stream,
+                    connect.encryption,
+                    connect.client,
+                    local.clone(),
+                ));
             }
             Err(error) => log::warn!(target: "session", "a socket cannot be taken over: {error}"),
         }

@@ -7,6 +7,7 @@
 
 mod alarm;
 mod clients;
+mod logins;
 mod mail;
 mod monitors;
 mod outlet;
@@ -25,6 +26,7 @@ pub use self::tally::Tally;
 
 use self::alarm::Offices;
 use self::clients::Clients;
+use self::logins::{Login, Logins};
 use self::mail::Mail;
 use self::monitors::Monitors;
 use self::outlet::UnreadLimit;
@@ -34,11 +36,13 @@ use self::slow::SlowRounds;
 use self::tally::Tallies;
 use self::tracking::Trackers;
 
+use crate::access::users::Users;
 use crate::actors::book::Book;
 use crate::actors::bucket::Bucket;
 use crate::actors::metrics::Metrics;
 use crate::actors::runner::RunnerLink;
 use crate::actors::submission::SubmissionQueue;
+use crate::actors::users;
 use crate::cluster::barrier::Standing;
 use crate::cluster::slots::Atlas;
 use crate::command::client::Client;
@@ -48,6 +52,7 @@ use crate::command::settings::Settings;
 use crate::config::Limits;
 use crate::ids::{Millis, Now, PartitionId};
 use crate::metrics::Counters;
+use crate::net::credentials::LatestCredentials;
 use crate::scripting::ScriptLimits;
 use crate::store::tables::KeyHasher;
 use actix::Addr;
@@ -87,6 +92,12 @@ pub struct Setup {
     pub scripts: ScriptLimits,
     /// Where long ones run.
     pub runner: RunnerLink,
+    /// The users that the node starts with.
+    pub users: Arc<Users>,
+    /// Its certificates and secrets.
+    pub credentials: LatestCredentials,
+    /// Whether its configuration protects anything.
+    pub is_protected: bool,
 }
 
 impl Setup {
@@ -128,6 +139,7 @@ pub struct Local {
     standing: RefCell<Standing>,
     facts: RefCell<Arc<Facts>>,
     clients: Clients,
+    logins: Logins,
     offices: Offices,
     tallies: Tallies,
     /// A moment and the microseconds since the Unix epoch at it.
@@ -184,6 +196,7 @@ impl Local {
         Rc::new(Local {
             book,
             scripts: Scripts::new(&setup),
+            logins: Logins::new(setup.users.clone()),
             setup,
             submissions: SubmissionQueue::default(),
             bucket,
@@ -276,6 +289,9 @@ impl Local {
 
     /// Learns whether the node may serve.
     pub fn stand(&self, standing: Standing) {
+        if standing == Standing::Formed {
+            self.book.users.do_send(users::Formed);
+        }
         self.standing.replace(standing);
     }
 
@@ -399,6 +415,7 @@ impl Local {
         self.look_at(now);
         self.pauses.pass(now);
         self.look_for_leaders();
+        self.tend_logins();
         let idle = self.thresholds.get().idle.as_millis() as u64;
         let unread = self.setup.limits.unread.as_millis() as u64;
         self.clients.let_go(now, idle, unread);

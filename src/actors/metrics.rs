@@ -40,7 +40,7 @@ pub struct Metrics {
     book: Arc<Book>,
     disk: Disk,
     connected: Arc<AtomicUsize>,
-    refused: Arc<AtomicUsize>,
+    refused: Arc<Refused>,
     latest: Snapshot,
     /// What clients see of it, and who cannot be reached.
     told: Shown,
@@ -51,6 +51,15 @@ pub struct Metrics {
     /// What the latest second brought.
     pace: Pace,
     series: Series,
+}
+
+/// Connections that a node's ports have turned away.
+#[derive(Debug, Default)]
+pub struct Refused {
+    /// Clients, for there were too many.
+    pub clients: AtomicUsize,
+    /// Strangers at the port for nodes.
+    pub strangers: AtomicUsize,
 }
 
 /// Figures that are counted without end, as they were when they were to be forgotten.
@@ -136,7 +145,7 @@ impl Metrics {
         book: Arc<Book>,
         disk: Disk,
         connected: Arc<AtomicUsize>,
-        refused: Arc<AtomicUsize>,
+        refused: Arc<Refused>,
     ) -> Metrics {
         let (latest, told, series) = (Snapshot::default(), Shown::default(), Series::default());
         let (before, pace) = (Before::default(), Pace::default());
@@ -262,6 +271,7 @@ impl Metrics {
             host: node.host.clone(),
             port: node.client,
             peer_port: node.peer,
+            tls_port: node.tls_client,
             linked: !unreachable.contains(&node.id),
             slots: slots(node.id),
         };
@@ -328,6 +338,7 @@ impl Metrics {
                 "id": node.id.0,
                 "host": node.host,
                 "client": node.client,
+                "tls_client": node.tls_client,
                 "peer": node.peer,
                 "http": node.http,
                 "leads": led(node.id),
@@ -338,6 +349,8 @@ impl Metrics {
             "node": self.own.id.0,
             "life": self.life.0,
             "formed": *standing == Standing::Formed,
+            "insecure": self.config.security.insecure,
+            "warnings": self.config.security.warnings(),
             "waiting_for": waiting,
             "nodes": nodes.collect::<Vec<_>>(),
             "partitions": self.config.partitions(),
@@ -412,6 +425,8 @@ pub async fn answer(mut asks: mpsc::Receiver<Ask>, metrics: Addr<Metrics>, book:
                     bucket.do_send(bucket::Run(command));
                 }
             }
+            // Always the same one, which counts the failures.
+            Ask::Admit(admit) => book.buckets[0].do_send(bucket::Identify(admit)),
             ask => metrics.do_send(Asked(ask)),
         }
     }
@@ -419,10 +434,15 @@ pub async fn answer(mut asks: mpsc::Receiver<Ask>, metrics: Addr<Metrics>, book:
 
 type Looked = Option<(Snapshot, Shown, Standing)>;
 
-async fn look(book: Arc<Book>, disk: Disk, connected: u64, refused: u64) -> Looked {
+async fn look(
+    book: Arc<Book>,
+    disk: Disk,
+    connected: u64,
+    [refused, strangers]: [u64; 2],
+) -> Looked {
     let mut told = Shown::default();
     let mut counters = Counters::default();
-    let mut snapshot = Snapshot { connected, refused, ..Snapshot::default() };
+    let mut snapshot = Snapshot { connected, refused, strangers, ..Snapshot::default() };
     snapshot.tables = vec![(0, 0); crate::ids::TABLES];
     for bucket in &book.buckets {
         let report = bucket.send(bucket::Observe).await.ok()?;
@@ -509,7 +529,8 @@ impl Handler<Look> for Metrics {
 
     fn handle(&mut self, _: Look, _: &mut Context<Self>) -> Self::Result {
         let connected = self.connected.load(Ordering::Relaxed) as u64;
-        let refused = self.refused.load(Ordering::Relaxed) as u64;
+        let refused = [&self.refused.clients, &self.refused.strangers]
+            .map(|count| count.load(Ordering::Relaxed) as u64);
         Box::pin(look(self.book.clone(), self.disk.clone(), connected, refused))
     }
 }
@@ -571,8 +592,8 @@ impl Handler<Asked> for Metrics {
                 Ask::Metrics(answer) => {
                     let _ = answer.send(prometheus(&snapshot));
                 }
-                // Neither needs a look.
-                Ask::Series(_) | Ask::Command(_) => {}
+                // None of these needs a look.
+                Ask::Series(_) | Ask::Admit(_) | Ask::Command(_) => {}
             }
         }));
     }

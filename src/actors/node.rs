@@ -5,12 +5,14 @@ mod start;
 
 pub use self::start::start;
 
+use crate::access::users::UserMap;
 use crate::actors::book::Book;
 use crate::actors::bucket;
 use crate::actors::failpoint::Failpoint;
 use crate::actors::log::{self as disk, Log, Stop};
 use crate::ids::{Millis, Now};
 use crate::metrics::Usage;
+use crate::net::credentials::LatestCredentials;
 use actix::Addr;
 use actix_rt::ArbiterHandle;
 use std::sync::Arc;
@@ -66,7 +68,24 @@ pub struct Birth {
     pub failpoint: Failpoint,
 }
 
+/// What a node is protected with.
+#[derive(Debug)]
+pub struct Protection {
+    /// The users that its configuration declares.
+    pub declared: UserMap,
+    /// Its certificates and secrets.
+    pub credentials: LatestCredentials,
+}
+
 impl Arbiters {
+    /// Where small files are written.
+    fn for_files(&self) -> ArbiterHandle {
+        match self {
+            Arbiters::Here => actix_rt::Arbiter::current(),
+            Arbiters::On { archive, .. } => archive.clone(),
+        }
+    }
+
     fn count(&self) -> usize {
         match self {
             Arbiters::Here => 1,

@@ -20,12 +20,14 @@ use crate::actors::dispatch::Dispatch;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::log::{self as disk, Log};
 use crate::actors::pulse::{self, Line};
+use crate::actors::users;
 use crate::batch::Batch;
 use crate::cluster::barrier::Hello;
 use crate::cluster::link::{self, DialFailure, Link, LinkEffect, StreamId, Word};
 use crate::ids::{Elapsed, Incarnation, LastSeen, NodeId, Now, PartitionId};
+use crate::net;
+use crate::net::credentials::LatestCredentials;
 use crate::net::frame::{Incoming, Outgoing};
-use crate::net::listen::TcpStream;
 use crate::net::packet::{Packet, Relayed};
 use crate::store::pulse::copied;
 use actix::fut::{ActorFutureExt, WrapFuture};
@@ -43,13 +45,15 @@ use tokio::sync::oneshot;
 pub use handshake::accept;
 pub use requests::Answered;
 
-/// Where a node listens for its peers.
+/// Where a node listens for its peers, and what it is dialled with.
 #[derive(Clone, Debug)]
 pub struct Address {
     /// The host.
     pub host: String,
     /// The port.
     pub port: u16,
+    /// This node's proofs.
+    pub credentials: LatestCredentials,
 }
 
 /// The actor.
@@ -128,7 +132,7 @@ pub struct Introduced {
     /// From where it has dialled.
     pub from: String,
     /// The stream, and what was read of it beyond the introduction.
-    pub stream: TcpStream,
+    pub stream: net::stream::Stream,
     /// Bytes after the introduction.
     pub rest: Vec<u8>,
 }
@@ -195,7 +199,7 @@ impl Peer {
     fn dial(&mut self, ctx: &mut Context<Self>) {
         let now = self.now_ms();
         let Some(hello) = self.link.dial(nonce(), now) else { return };
-        let attempt = introduce(self.address.clone(), hello).into_actor(self);
+        let attempt = introduce(self.address.clone(), self.other, hello).into_actor(self);
         self.attempt = Some(ctx.spawn(attempt.map(|result, peer, ctx| {
             let now = peer.now_ms();
             match result {
@@ -215,10 +219,15 @@ impl Peer {
     }
 
     /// Takes a stream and reads it. Returns its name.
-    fn open(&mut self, stream: TcpStream, rest: Vec<u8>, ctx: &mut Context<Self>) -> StreamId {
+    fn open(
+        &mut self,
+        stream: net::stream::Stream,
+        rest: Vec<u8>,
+        ctx: &mut Context<Self>,
+    ) -> StreamId {
         self.next_stream += 1;
         let id = self.next_stream;
-        let (reader, writer) = stream.into_split();
+        let (reader, writer) = stream.split();
         let (open, opened) = oneshot::channel();
         actix_rt::spawn(read(reader, rest, id, opened, ctx.address()));
         self.streams.push(Stream {
@@ -283,6 +292,7 @@ impl Peer {
                     for bucket in &book.buckets {
                         bucket.do_send(bucket::NodeUp(hello.clone()));
                     }
+                    book.users.do_send(users::Linked(other));
                     book.coordinator.do_send(coordinator::NodeUp(hello));
                 }
             }

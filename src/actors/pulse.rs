@@ -10,8 +10,8 @@ use crate::actors::book::Book;
 use crate::actors::peer::Convey;
 use crate::ids::Now;
 use crate::net::frame;
-use crate::net::listen::OwnedWriteHalf;
 use crate::net::packet::Packet;
+use crate::net::stream::Writer;
 use crate::store::pulse;
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -32,7 +32,7 @@ thread_local! {
 /// Where a stream is written. Between two frames anybody on its thread may write one.
 #[derive(Debug)]
 pub struct Line {
-    writer: OwnedWriteHalf,
+    writer: Writer,
     /// The stream's owner has written a part of a frame.
     is_within: Cell<bool>,
     /// The rest of a frame that was not taken whole: it leaves before anything else.
@@ -41,7 +41,7 @@ pub struct Line {
 
 impl Line {
     /// The line of a stream.
-    pub fn new(writer: OwnedWriteHalf) -> Line {
+    pub fn new(writer: Writer) -> Line {
         Line { writer, is_within: Cell::new(false), owed: RefCell::default() }
     }
 
@@ -50,7 +50,7 @@ impl Line {
     /// # Errors
     /// When the stream has ended.
     pub async fn writable(&self) -> io::Result<()> {
-        self.writer.writable().await
+        std::future::poll_fn(|context| self.writer.poll_ready(context)).await
     }
 
     /// Writes some of `bytes`, which end with a frame. Tells how many.
@@ -76,10 +76,10 @@ impl Line {
     /// Writes a frame of somebody else, if nothing is in its way.
     fn slip_in(&self, frame: &[u8]) {
         let Ok(mut owed) = self.owed.try_borrow_mut() else { return };
-        if !self.is_within.get() && owed.is_empty() {
+        if !self.is_within.get() && owed.is_empty() && !self.writer.has_begun() {
             // What is wrong with the stream its owner finds out.
             let written = self.writer.try_write(frame).unwrap_or(0);
-            if written > 0 {
+            if written > 0 || self.writer.has_begun() {
                 owed.extend_from_slice(&frame[written..]);
             }
         }

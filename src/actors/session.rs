@@ -6,11 +6,13 @@
 //! common ([`flight`]). Commands about more than keys wait for the replies of those before them and
 //! hold back those after them. So a connection's commands take effect in the order it sent them.
 
+mod acl;
 mod ask;
 mod blocked;
 mod catalog;
 mod convoy;
 mod flight;
+mod guard;
 mod http;
 mod messages;
 mod node_query;
@@ -19,9 +21,10 @@ mod redirect;
 mod scripts;
 mod transaction;
 
-pub use self::http::run;
+pub use self::http::{admit, run};
 
 use self::flight::{Away, Begun, Finish, HELD_BYTES_MAX, Sink, Spread, TRANSACTIONS_MAX};
+use self::guard::{Barred, Guard};
 use self::messages::{forget_topics, publish};
 use self::node_query::killed;
 use self::scripts::{Calls, is_call};
@@ -31,6 +34,7 @@ use crate::batch::Batch;
 use crate::batch::flight::Flight;
 use crate::batch::machine::{Machine, Scope};
 use crate::cluster::barrier::Standing;
+use crate::command::acl::{AclCommand, public_words};
 use crate::command::argv::{Argv, ArgvBuf};
 use crate::command::blocked::BlockedCall;
 use crate::command::client::{Client, Then};
@@ -45,10 +49,11 @@ use crate::command::spec::{self, ADMIN, BLOCKING, KEY, LOADING, NO_AUTH, Run, Sp
 use crate::command::tracking::visit_keys_read;
 use crate::command::transaction::{Queue, Script, Watching};
 use crate::command::{self, Redis};
+use crate::config::Encryption;
 use crate::ids::{NodeId, PartitionId};
-use crate::net::listen::{OwnedReadHalf, SocketAddr, TcpStream};
+use crate::net::listen::{SocketAddr, TcpStream};
 use crate::net::resp::{Limits, Requests};
-use crate::pubsub::Subscriptions;
+use crate::net::stream::{Reader, Stream};
 use crate::txn::protocol::Work;
 use std::future::poll_fn;
 use std::io;
@@ -81,7 +86,7 @@ const STALL: Duration = Duration::from_millis(50);
 const READ_SOME: Duration = Duration::from_secs(5);
 
 /// Serves a client until it leaves.
-pub async fn serve(stream: TcpStream, id: u64, local: Rc<Local>) {
+pub async fn serve(stream: TcpStream, encryption: Encryption, id: u64, local: Rc<Local>) {
     local.counters.borrow_mut().connections_opened += 1;
     let address = |address: io::Result<SocketAddr>| {
         address.map(|address| address.to_string()).unwrap_or_default()
@@ -89,7 +94,9 @@ pub async fn serve(stream: TcpStream, id: u64, local: Rc<Local>) {
     let now = local.setup.steady();
     let client = Client::new(id, address(stream.peer_addr()), address(stream.local_addr()), now);
     let place = local.enter(&client);
-    let (stream, half) = stream.into_split();
+    let received =
+        Box::pin(guard::receive(stream, encryption, &client, &place.entry, &local)).await;
+    let Some((stream, half)) = received.map(Stream::split) else { return };
     let outlet = Rc::new(Outlet::new(half, place.entry.clone(), local.clone()));
     *place.entry.outlet.borrow_mut() = Rc::downgrade(&outlet);
     let mut session =
@@ -102,7 +109,7 @@ pub async fn serve(stream: TcpStream, id: u64, local: Rc<Local>) {
 }
 
 struct Session {
-    stream: OwnedReadHalf,
+    stream: Reader,
     outlet: Rc<Outlet>,
     /// How many bytes of what was kept for it the client had taken when it was last seen to take
     /// none.
@@ -142,8 +149,10 @@ struct State {
     /// Commands since `MULTI`.
     queue: Option<Queue>,
     watching: Watching,
-    /// What it subscribes to.
-    topics: Subscriptions,
+    /// What it may do.
+    guard: Guard,
+    /// Its login and its topics.
+    entry: Rc<Entry>,
     /// What it is about to read, if it keeps copies of keys.
     reads: Reads,
     outlet: Rc<Outlet>,
@@ -190,6 +199,10 @@ enum Next {
     ScriptedExec(Queue),
     /// A command about scripts or functions.
     Catalog(ScriptCommand, ArgvBuf),
+    /// A command that needs the users.
+    Acl(AclCommand, ArgvBuf),
+    /// A command that is held until the users are confirmed.
+    Unconfirmed,
     /// A step after the other.
     Walk(Walk),
     /// A command that waits until there is something for it, and for how many milliseconds.
@@ -210,7 +223,7 @@ enum Next {
 
 impl Session {
     fn new(
-        stream: OwnedReadHalf,
+        stream: Reader,
         outlet: Rc<Outlet>,
         client: Client,
         local: Rc<Local>,
@@ -228,7 +241,8 @@ impl Session {
                 redraw: false,
                 queue: None,
                 watching: Watching::default(),
-                topics: Subscriptions::default(),
+                guard: Guard::default(),
+                entry: entry.clone(),
                 reads: Reads::default(),
                 is_awake: false,
                 outlet,
@@ -253,7 +267,11 @@ impl Session {
 
     async fn run(&mut self) -> io::Result<()> {
         while self.fill().await? {
+            self.state.guard.has_waited = false;
             loop {
+                if !self.knows_login() {
+                    Box::pin(self.review_login()).await?;
+                }
                 if self.entry.signal.is_killed() {
                     return Ok(());
                 }
@@ -327,6 +345,17 @@ impl Session {
                         self.write_out().await?;
                         self.note_last(begun);
                     }
+                    Next::Acl(command, argv_buf) => {
+                        let mut out = std::mem::take(&mut self.out);
+                        Box::pin(self.serve_acl(command, argv_buf.argv(), &mut out)).await;
+                        self.out = out;
+                        self.write_out().await?;
+                        self.note_last(begun);
+                    }
+                    Next::Unconfirmed => {
+                        self.state.guard.has_waited =
+                            !Box::pin(self.local.await_confirmed_users()).await;
+                    }
                     Next::Walk(walk) => {
                         Box::pin(self.walk(walk)).await?;
                         self.note_last(begun);
@@ -391,7 +420,7 @@ impl Session {
     fn gather(&mut self) -> Next {
         let mut next = Next::Read;
         let (mut bytes, mut calls) = (0, 0);
-        let pipeline = self.local.setup.limits.pipeline;
+        let pipeline = self.state.guard.pipeline(&self.local);
         self.state.is_awake = false;
         // Once: operations on a key go to one and the same node.
         self.local.look_up_routes();
@@ -412,7 +441,7 @@ impl Session {
                     break;
                 }
             };
-            if calls > 0 && !is_call(argv) {
+            if calls > 0 && !is_call(argv, &self.state.guard) {
                 // A script may touch any key, so what follows it waits.
                 self.held = argv.from(0).collect();
                 next = Next::Flush;
@@ -421,7 +450,7 @@ impl Session {
             bytes += argv.bytes();
             self.state.client.begin_answer();
             let request = request(argv, &mut self.state, &self.local, &mut self.gathered);
-            if let Some(waits @ (Next::Held | Next::Leave)) = request {
+            if let Some(waits @ (Next::Held | Next::Leave | Next::Unconfirmed)) = request {
                 self.held = argv.from(0).collect();
                 next = waits;
                 break;
@@ -438,7 +467,9 @@ impl Session {
             }
             calls = self.gathered.calls();
             let flight = &mut self.gathered.flight;
-            if self.mute && calls == 0 {
+            if calls > 0 {
+                bytes += self.state.guard.restrictions().len();
+            } else if self.mute {
                 flight.mute_last();
             }
             if flight.len() + calls >= pipeline
@@ -531,6 +562,13 @@ fn request(
         }
         return answered(local, None, gathered);
     };
+    if !state.guard.surely_allows(spec, argv) {
+        match guard::check(spec, argv, state, local, &mut reply) {
+            Ok(()) => {}
+            Err(Barred::Answered) => return answered(local, None, gathered),
+            Err(Barred::Unconfirmed) => return Some(Next::Unconfirmed),
+        }
+    }
     if local.holds(spec, state.queue.as_ref()) {
         return Some(Next::Held);
     }
@@ -595,6 +633,7 @@ fn request(
     if spec.flags & BLOCKING != 0
         && let Some((call, ms)) = BlockedCall::new(spec, argv, &place)
     {
+        state.entry.login.ongoing.replace(argv.from(0).collect());
         return Some(Next::Block(call, ms));
     }
     let one = match plan::route_one(spec, argv, &place) {
@@ -636,6 +675,7 @@ fn request(
                     state.queue = None;
                     forget_watched(state, local);
                     forget_topics(state, local);
+                    state.log_out(local);
                 }
                 return (then == Then::Close).then_some(Next::Close);
             }
@@ -672,6 +712,10 @@ fn request(
                     client.holds_answer(),
                 );
                 return None;
+            }
+            Plan::Acl(command) => {
+                local.counters.borrow_mut().others += 1;
+                return Some(Next::Acl(command, argv.from(0).collect()));
             }
             Plan::Refused(error) => {
                 reply.error(&error);
@@ -722,9 +766,10 @@ fn is_awake(state: &mut State, local: &Local) -> bool {
     state.is_awake
 }
 
-/// A request's words for the slow log.
+/// A request's words for the slow log, without secrets.
 fn said(argv: Argv<'_>) -> Vec<Vec<u8>> {
-    latency::clip(argv.from(0).collect::<Vec<_>>().into_iter())
+    let public = public_words(argv);
+    latency::clip((0..argv.len()).map(|at| if at < public { argv.get(at) } else { b"(redacted)" }))
 }
 
 impl Gathered {

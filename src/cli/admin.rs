@@ -1,8 +1,7 @@
 //! `--role admin`: how a cluster is, and what its operator may do about it.
 //!
 //! What is told comes over HTTP (`/status`); what changes something goes as a command to the
-//! client port (`CLUSTER TRANSFER`, `CLUSTER SNAPSHOT`, `CLUSTER BACKUP`). HTTP only answers
-//! questions, so no page that a browser on the same machine has open can do anything.
+//! client port (`CLUSTER TRANSFER`, `CLUSTER SNAPSHOT`, `CLUSTER BACKUP`).
 
 mod asker;
 mod backup;
@@ -18,15 +17,17 @@ mod tables;
 mod verify;
 
 use super::client::link::Link;
+use super::login::{Login, client_port};
 use super::output;
-use crate::config::Config;
+use crate::config::{Config, Secret};
+use crate::net::dial::Dialler;
 use crate::net::resp::Value;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use restore::Held;
 use serde_json::Value as Json;
 use std::io::{Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -58,6 +59,11 @@ struct Admin {
     host: String,
     #[command(subcommand)]
     verb: Verb,
+    #[command(flatten)]
+    login: Login,
+    /// File with the token for HTTP, where there is no user or certificate to show
+    #[arg(long, value_name = "FILE", global = true)]
+    token_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -168,29 +174,60 @@ fn serve(admin: &Admin) -> Result<(), String> {
 }
 
 /// A node as the admin reaches it, and what it last said of itself.
-#[derive(Debug)]
+#[derive(Clone, Default)]
 struct Node {
     id: u16,
     host: String,
     client: u16,
     http: u16,
+    /// For each of the two ports.
+    dialler: Dialler,
+    web: Dialler,
+    /// A whole line of a request's head, or nothing.
+    authorization: String,
     status: Option<Json>,
+    /// Why it has not told that, if it listens.
+    refusal: Option<String>,
 }
 
 impl Node {
+    /// One without an address yet.
+    fn reached_by(admin: &Admin, login: &Login) -> Result<Node, String> {
+        let dialler = login.dialler()?;
+        let token = admin.token_file.clone().map(|file| Secret::File(file).read()).transpose();
+        let authorization = match (token.map_err(|error| error.to_string())?, &dialler.login) {
+            (Some(token), _) => {
+                format!("authorization: Bearer {}\r\n", String::from_utf8_lossy(&token))
+            }
+            (None, Some((user, password))) => {
+                let pair = BASE64_STANDARD.encode([user.as_bytes(), b":", password].concat());
+                format!("authorization: Basic {pair}\r\n")
+            }
+            (None, None) => String::new(),
+        };
+        Ok(Node { web: dialler.clone(), dialler, authorization, ..Node::default() })
+    }
+
     fn look(&mut self) {
-        self.status = status_of(&self.host, self.http).ok();
+        (self.status, self.refusal) = match status_of(self) {
+            Ok(status) => (Some(status), None),
+            Err(error) if error.kind() == std::io::ErrorKind::Other => {
+                let options = "get in by --user and --password-file, or by --token-file with the \
+                               cluster's http_token; --tls and --cacert are for HTTPS";
+                (None, Some(format!("{}:{}: {error}; {options}", self.host, self.http)))
+            }
+            Err(_) => (None, None),
+        };
     }
 
     fn link(&self) -> Result<Link, String> {
-        let mut link = Link::new(self.host.clone(), self.client);
+        let mut link = Link::new(self.host.clone(), self.client, self.dialler.clone());
         link.connect().map_err(|error| error.to_string())?;
         Ok(link)
     }
 }
 
 /// A cluster, as far as its nodes answer.
-#[derive(Debug)]
 struct Cluster {
     name: String,
     nodes: Vec<Node>,
@@ -199,36 +236,63 @@ struct Cluster {
 impl Cluster {
     fn find(admin: &Admin) -> Result<Cluster, String> {
         let mut cluster = match admin.port {
-            Some(base) => Cluster::local(&admin.host, base)?,
-            None => Cluster::of_file(&admin.config)?,
+            Some(base) => {
+                Cluster::local(&admin.host, base, &Node::reached_by(admin, &admin.login)?)?
+            }
+            None => Cluster::of_file(admin)?,
         };
         cluster.nodes.iter_mut().for_each(Node::look);
         match cluster.nodes.iter().any(|node| node.status.is_some()) {
-            true => Ok(cluster),
-            false => Err(format!("no node of cluster '{}' answers over HTTP", cluster.name)),
+            true => {
+                cluster
+                    .nodes
+                    .iter()
+                    .filter_map(|node| node.refusal.as_deref())
+                    .for_each(super::output::tell);
+                Ok(cluster)
+            }
+            false => {
+                Err(cluster.nodes.into_iter().find_map(|node| node.refusal).unwrap_or_else(|| {
+                    format!("no node of cluster '{}' answers over HTTP", cluster.name)
+                }))
+            }
         }
     }
 
-    fn of_file(file: &Path) -> Result<Cluster, String> {
-        let config = Config::load(file).map_err(|error| {
+    fn of_file(admin: &Admin) -> Result<Cluster, String> {
+        let config = Config::load(&admin.config).map_err(|error| {
             format!("{error}; name another file with --config, or a local cluster with --port BASE")
         })?;
-        let node = |node: &crate::config::Node| Node {
-            id: node.id.0,
-            host: node.host.clone(),
-            client: node.client,
-            http: node.http,
-            status: None,
+        let any = Node::reached_by(admin, &admin.login.within(&config))?;
+        let node = |node: &crate::config::Node| {
+            let (client, speaks_tls) = client_port(&config, node);
+            let mut node = Node {
+                id: node.id.0,
+                host: node.host.clone(),
+                client,
+                http: node.http,
+                ..any.clone()
+            };
+            // With --tls nothing goes in the clear, whatever the file says.
+            if let Some(tls) = config.security.tls.as_ref().filter(|_| !admin.login.wants_tls()) {
+                node.dialler.tls.take_if(|_| !speaks_tls);
+                node.web.tls.take_if(|_| !tls.http);
+            }
+            node
         };
         let nodes = config.nodes().iter().map(node).collect();
         Ok(Cluster { name: config.cluster().to_owned(), nodes })
     }
 
     /// Any node that answers names the others.
-    fn local(host: &str, base: u16) -> Result<Cluster, String> {
-        let ports = (1..=LOCAL_NODES).filter_map(|node| base.checked_add(200 + node));
-        let found = ports.filter_map(|port| status_of(host, port).ok()).next();
-        let Some(status) = found else {
+    fn local(host: &str, base: u16, any: &Node) -> Result<Cluster, String> {
+        let mut ports = (1..=LOCAL_NODES).filter_map(|node| base.checked_add(200 + node));
+        let found = ports.find_map(|http| {
+            let mut node = Node { host: host.to_owned(), http, ..any.clone() };
+            node.look();
+            node.status.map(Ok).or(node.refusal.map(Err))
+        });
+        let Some(status) = found.transpose()? else {
             let first = u32::from(base) + 201;
             return Err(match base.checked_add(200 + LOCAL_NODES) {
                 Some(_) => format!("no node answers over HTTP at {host}:{first}..."),
@@ -239,9 +303,16 @@ impl Cluster {
         let nodes = status["nodes"].as_array().into_iter().flatten().map(|node| Node {
             id: port(node, "id"),
             host: node["host"].as_str().unwrap_or(host).to_owned(),
-            client: port(node, "client"),
+            client: port(
+                node,
+                if any.dialler.tls.is_some() && node["tls_client"].is_u64() {
+                    "tls_client"
+                } else {
+                    "client"
+                },
+            ),
             http: port(node, "http"),
-            status: None,
+            ..any.clone()
         });
         let name = status["cluster"].as_str().unwrap_or_default().to_owned();
         Ok(Cluster { name, nodes: nodes.collect() })
@@ -338,10 +409,7 @@ fn transfer(cluster: &Cluster, partition: u16, node: u16) -> Result<(), String> 
     let Some(new) = cluster.nodes.iter().find(|one| one.id == node) else {
         return Err(format!("there is no node {node}"));
     };
-    let mut after = Cluster {
-        name: cluster.name.clone(),
-        nodes: vec![Node { id: node, host: new.host.clone(), status: None, ..*new }],
-    };
+    let mut after = Cluster { name: cluster.name.clone(), nodes: vec![new.clone()] };
     for _ in 0..TRANSFER_LOOKS {
         after.nodes.iter_mut().for_each(Node::look);
         if after.leader(partition) == Some(node) {
@@ -368,30 +436,22 @@ fn snapshot(cluster: &Cluster) -> Result<(), String> {
 }
 
 /// What a node says of itself.
-fn status_of(host: &str, port: u16) -> Result<Json, String> {
-    let get = || -> std::io::Result<String> {
-        let mut last = std::io::Error::from(std::io::ErrorKind::NotFound);
-        for address in (host, port).to_socket_addrs()? {
-            match TcpStream::connect_timeout(&address, HTTP_PATIENCE) {
-                Ok(mut stream) => {
-                    stream.set_read_timeout(Some(HTTP_PATIENCE))?;
-                    let request = format!(
-                        "GET /status HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n"
-                    );
-                    stream.write_all(request.as_bytes())?;
-                    let mut response = String::new();
-                    stream.take(STATUS_BYTES_MAX).read_to_string(&mut response)?;
-                    return Ok(response);
-                }
-                Err(error) => last = error,
-            }
+fn status_of(node: &Node) -> std::io::Result<Json> {
+    let Node { host, authorization, .. } = node;
+    let mut stream = node.web.connect(host, node.http, HTTP_PATIENCE)?;
+    let request =
+        format!("GET /status HTTP/1.1\r\nhost: {host}\r\n{authorization}connection: close\r\n\r\n");
+    stream.write_all(request.as_bytes())?;
+    stream.flush()?;
+    let mut response = String::new();
+    stream.take(STATUS_BYTES_MAX).read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").ok_or(std::io::ErrorKind::InvalidData)?;
+    let body: Json = serde_json::from_str(body)?;
+    match head.split(' ').nth(1) {
+        Some("200") => Ok(body),
+        Some("400" | "401" | "403") => {
+            Err(std::io::Error::other(body["error"].as_str().unwrap_or("refused")))
         }
-        Err(last)
-    };
-    let response = get().map_err(|error| error.to_string())?;
-    let (head, body) = response.split_once("\r\n\r\n").ok_or("no HTTP response")?;
-    if !head.starts_with("HTTP/1.1 200") {
-        return Err(head.lines().next().unwrap_or_default().to_owned());
+        _ => Err(std::io::ErrorKind::InvalidData.into()),
     }
-    serde_json::from_str(body).map_err(|error| error.to_string())
 }

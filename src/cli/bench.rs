@@ -13,7 +13,9 @@ use std::time::Duration;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use serde::Serialize;
 
+use super::login::Login;
 use super::output;
+use crate::net::dial::Dialler;
 use crate::net::load::requests::{KEY_SIZE_MIN, KEYS_MAX, Kind, Mix, Pattern, Workload};
 use crate::net::load::tally::Tally;
 use crate::net::load::{Load, LoadError, Outcome, Until};
@@ -88,6 +90,8 @@ struct Bench {
     /// Print the summary as one line of JSON on standard output
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    login: Login,
 }
 
 /// The role's options.
@@ -199,6 +203,7 @@ impl Summary {
 #[derive(Debug)]
 enum BenchError {
     Load(LoadError),
+    Login(String),
     Threads { threads: u32, clients: u32 },
     File(PathBuf, io::Error),
     Chart(PathBuf, String),
@@ -224,6 +229,7 @@ impl std::fmt::Display for BenchError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Load(error) => error.fmt(f),
+            Self::Login(problem) => f.write_str(problem),
             Self::Threads { threads, clients } => {
                 write!(f, "--threads {threads} leaves some without any of --clients {clients}")
             }
@@ -239,7 +245,8 @@ impl Bench {
         if self.threads > self.clients {
             return Err(BenchError::Threads { threads: self.threads, clients: self.clients });
         }
-        let load = self.load();
+        let load =
+            Load { dialler: self.login.dialler().map_err(BenchError::Login)?, ..self.load() };
         let mut rows = self.csv.as_deref().map(Rows::create).transpose()?;
         load.probe().map_err(BenchError::Load)?;
         if self.prefill {
@@ -278,6 +285,7 @@ impl Bench {
         };
         Load {
             targets,
+            dialler: Dialler::default(),
             clients: self.clients as usize,
             threads: self.threads as usize,
             workload: Workload {

@@ -5,13 +5,14 @@
 
 use super::bench::parse_duration;
 use super::clock::wall_clock;
+use super::login::{Login, client_port};
 use super::{descriptors, output};
-use crate::config::{Config, Service};
+use crate::config::{Config, host_and_port};
 use crate::error::{Error, Result};
 use crate::logging;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use log::LevelFilter;
-use quorate_chat::{Load, Settings, Talk};
+use quorate_chat::{Access, Load, Settings, Talk};
 use std::io::{self, IsTerminal};
 use std::num::NonZeroU32;
 use std::path::PathBuf;
@@ -46,6 +47,18 @@ struct Chat {
     /// After how many days a user has to log in again
     #[arg(long, default_value_t = 30, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..=3650))]
     session: u32,
+    /// User of the cluster that the server logs in as
+    #[arg(long, value_name = "NAME")]
+    cluster_user: Option<String>,
+    /// File with its password; without it, it is taken from QUORATE_PASSWORD
+    #[arg(long, value_name = "FILE")]
+    cluster_password_file: Option<PathBuf>,
+    /// Certificate to show to the cluster
+    #[arg(long, value_name = "FILE", requires = "cluster_key")]
+    cluster_cert: Option<PathBuf>,
+    /// Its private key
+    #[arg(long, value_name = "FILE", requires = "cluster_cert")]
+    cluster_key: Option<PathBuf>,
     /// How much to log: off, error, warn, info, debug, trace
     #[arg(long, default_value = "info", value_name = "LEVEL")]
     log_level: LevelFilter,
@@ -142,12 +155,55 @@ pub(super) fn settings(config: &Config) -> Settings {
     let presence = named(PRESENCE).or_else(eventual).map_or(0, |table| table.index.index() as i64);
     Settings {
         advertise: None,
-        nodes: config.nodes().iter().map(|node| node.address(Service::Client)).collect(),
+        nodes: config
+            .nodes()
+            .iter()
+            .map(|node| host_and_port(&node.host, client_port(config, node).0))
+            .collect(),
+        access: Access::default(),
         tables: [0, presence],
         calls: NonZeroU32::new(50).unwrap_or(NonZeroU32::MIN),
         connections: 10_000,
         session: Duration::from_secs(30 * 86_400),
     }
+}
+
+/// The same with what the options and the file say about getting in, once no node has refused that.
+fn settings_with_access(options: &Chat, config: &Config) -> Result<Settings> {
+    let (user, password_file) =
+        (options.cluster_user.clone(), options.cluster_password_file.clone());
+    let (cert, key) = (options.cluster_cert.clone(), options.cluster_key.clone());
+    let mut login = Login { user, password_file, cert, key, ..Login::default() };
+    if config.nodes().iter().any(|node| client_port(config, node).1) {
+        login = login.within(config);
+    }
+    let dialler = login.dialler().map_err(Error::Arguments)?;
+    for node in config.nodes().iter().filter(|_| dialler.login.is_some() || dialler.tls.is_some()) {
+        match dialler.log_in(&node.host, client_port(config, node).0, Duration::from_secs(2)) {
+            Ok(_) => break,
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::PermissionDenied | io::ErrorKind::Other
+                ) =>
+            {
+                return Err(failed(format!("node {}: {error}", node.id)));
+            }
+            // It may be down for now.
+            Err(_) => {}
+        }
+    }
+    let read = |file: Option<PathBuf>| {
+        file.map(std::fs::read).transpose().map_err(|error| failed(error.to_string()))
+    };
+    let access = Access {
+        login: dialler
+            .login
+            .map(|(user, password)| (user, String::from_utf8_lossy(&password).into_owned())),
+        authority: read(login.cacert)?,
+        identity: read(login.cert)?.zip(read(login.key)?),
+    };
+    Ok(Settings { access, ..settings(config) })
 }
 
 fn serve(options: &Chat) -> Result<()> {
@@ -158,7 +214,7 @@ fn serve(options: &Chat) -> Result<()> {
         calls: options.calls,
         connections: options.connections as usize,
         session: Duration::from_secs(u64::from(options.session) * 86_400),
-        ..settings(&config)
+        ..settings_with_access(options, &config)?
     };
     let listener = quorate_chat::listen(&options.listen).map_err(failed)?;
     quorate_chat::serve(listener, &settings, |address| {
@@ -197,7 +253,7 @@ fn load(options: &Chat) -> Result<()> {
     let config = options.straight.then(|| Config::load(&options.config)).transpose()?;
     let measured = quorate_chat::load(&Load {
         servers: options.connect.clone(),
-        straight: config.as_ref().map(settings),
+        straight: config.map(|config| settings_with_access(options, &config)).transpose()?,
         clients: options.clients as usize,
         members: options.members as usize,
         idle_rooms: options.idle_rooms as usize,

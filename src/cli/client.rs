@@ -8,7 +8,9 @@ pub(super) mod link;
 mod print;
 mod shell;
 
+use super::login::Login;
 use super::output;
+use crate::command::acl::public_words;
 use crate::command::argv::ArgvBuf;
 use crate::net::resp::request::split_line;
 use clap::{ArgAction, ArgMatches, CommandFactory, FromArgMatches, Parser};
@@ -56,6 +58,8 @@ struct Ask {
     /// Command and arguments; without them, commands are read line by line
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
     argv: Vec<OsString>,
+    #[command(flatten)]
+    login: Login,
 }
 
 /// The role's options.
@@ -71,7 +75,13 @@ pub fn run(matches: &ArgMatches) -> ExitCode {
     };
     let bare = ask.raw || !(ask.no_raw || io::stdout().is_terminal());
     let style = if bare { Style::Raw } else { Style::Terminal };
-    let link = Link::new(ask.host, ask.port);
+    let link = match ask.login.dialler() {
+        Ok(dialler) => Link::new(ask.host, ask.port, dialler),
+        Err(problem) => {
+            output::complain(&problem);
+            return ExitCode::FAILURE;
+        }
+    };
     let mut shell = Shell::new(link, ask.table, ask.resp3, style);
     let outcome = if !ask.argv.is_empty() {
         let argv: Vec<Vec<u8>> = ask.argv.into_iter().map(OsString::into_encoded_bytes).collect();
@@ -145,13 +155,10 @@ fn converse(shell: &mut Shell) -> io::Result<()> {
 
 /// A line with a password stays out of the history.
 fn is_worth_keeping(line: &str) -> bool {
-    let mut argv = line.split_whitespace();
-    let is_auth = |word: &str| word.eq_ignore_ascii_case("auth");
-    match argv.next() {
-        None => false,
-        Some(word) if word.eq_ignore_ascii_case("hello") => !argv.any(is_auth),
-        Some(word) => !is_auth(word),
-    }
+    // A count of repetitions may come first, and a quote may be left open.
+    let words = line.split_whitespace().skip_while(|word| word.parse::<i64>().is_ok());
+    let words: ArgvBuf = words.map(|word| word.trim_matches(['"', '\''])).collect();
+    !words.argv().is_empty() && public_words(words.argv()) == words.argv().len()
 }
 
 fn history_file() -> Option<PathBuf> {

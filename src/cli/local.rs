@@ -151,7 +151,7 @@ fn banner(config: &Config, took: u64, stays: bool) -> String {
          redis-cli -p {} mset a 1 b 2 c 3 d 4   one atomic write, wherever they lie\n  \
          redis-cli -p {} mget a b c d           seen alike from every node\n  \
          redis-benchmark -p {} -t set,get -P 16 -q\n\n\
-         {}\nCtrl-C stops it.",
+         {}\nOn loopback only: open to all on this machine, unless a password is set.\nCtrl-C stops it.",
         port(1),
         port(2),
         port(0),

@@ -1,8 +1,8 @@
 //! `--role node`: one node of a cluster, in the foreground.
 
 use super::clock::wall_clock;
-use super::output;
 use super::run::{LOST, report, run as run_nodes};
+use super::{output, protection};
 use crate::config::{ARBITERS_MAX, Config};
 use crate::error::Error;
 use crate::ids::NodeId;
@@ -25,7 +25,7 @@ struct One {
     /// Keep the data here, in DIR/node-ID, instead of where the file says
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Say whether the file is sound, and start nothing
+    /// Say whether the file is sound, with --id that node's certificates too, and start nothing
     #[arg(long)]
     check: bool,
     /// Threads that serve, instead of what the file says
@@ -68,6 +68,14 @@ fn serve(options: &One) -> crate::error::Result<()> {
         return Err(Error::Arguments(format!("--id {id}: {file} has nodes {known}")));
     }
     if options.check {
+        let users = config.security.users()?;
+        match options.id.and_then(|id| config.node(NodeId(id))) {
+            Some(node) => drop(protection::read(&config, node)?),
+            None => {
+                config.nodes().iter().try_for_each(|node| config.check_protection(node, &users))?
+            }
+        }
+        config.security.warnings().iter().for_each(|warning| output::complain(warning));
         let (file, nodes) = (options.config.display(), config.nodes().len());
         let (cluster, partitions) = (config.cluster(), config.partitions());
         let sizes = format!("{nodes} nodes, {partitions} partitions");

@@ -1,8 +1,9 @@
 //! Runs nodes until they are told to stop: the one place that makes arbiters.
 
 use super::clock::{clocks, wall_clock};
-use super::{descriptors, failpoint};
-use crate::actors::node::{Arbiters, Birth, Node, start};
+use super::protection::{self, Reloader};
+use super::{descriptors, failpoint, supervisor};
+use crate::actors::node::{Arbiters, Birth, Node, Protection, start};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::ids::{Millis, NodeId};
@@ -11,7 +12,7 @@ use crate::metrics::Usage;
 use actix_rt::{Arbiter, System};
 use std::process::ExitCode;
 use std::sync::Arc;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
 /// What this process takes of the machine; none where there is no Linux to tell it.
@@ -36,6 +37,10 @@ fn usage() -> Option<Usage> {
 /// Runs these nodes of a cluster in this process until SIGINT or SIGTERM. `ready` is called once
 /// all of them serve, with the milliseconds that took.
 pub fn run(mut config: Config, nodes: &[NodeId], ready: impl FnOnce(&Config, u64)) -> Result<()> {
+    let own = nodes.iter().filter_map(|id| config.node(*id));
+    let (protections, reloaders): (Vec<_>, Vec<_>) =
+        own.map(|node| protection::read(&config, node)).collect::<Result<_>>()?;
+    config.security.warnings().iter().for_each(|warning| log::warn!(target: "node", "{warning}"));
     // Before the first thread: each needs some.
     descriptors::fit(&mut config, nodes.len())?;
     let config = Arc::new(config);
@@ -43,12 +48,16 @@ pub fn run(mut config: Config, nodes: &[NodeId], ready: impl FnOnce(&Config, u64
     System::new().block_on(async {
         // From here on a signal is heard, even while the nodes read their disks.
         let mut stopping = std::pin::pin!(told_to_stop()?);
+        // Without a file there is nothing to read again, and SIGHUP says that the terminal has gone.
+        if config.file.is_some() {
+            actix_rt::spawn(reload(listen(SignalKind::hangup())?, config.clone(), reloaders));
+        }
         let mut arbiters = Vec::new();
         let mut running = Vec::new();
         let others_go_on = nodes.len() < config.nodes().len();
         let served = async {
-            for &id in nodes {
-                running.push(launch(config.clone(), id, started, &mut arbiters).await?);
+            for (&id, protection) in nodes.iter().zip(protections) {
+                running.push(launch(config.clone(), id, protection, started, &mut arbiters).await?);
             }
             Ok(())
         };
@@ -69,6 +78,8 @@ pub fn run(mut config: Config, nodes: &[NodeId], ready: impl FnOnce(&Config, u64
                 return Ok(());
             }
         }
+        // Not only once the cluster is formed: its nodes may be started one after the other.
+        supervisor::notify("READY=1\nSTATUS=waiting for the other nodes");
         let formed: Vec<oneshot::Receiver<()>> = running.iter_mut().map(Running::formed).collect();
         let serving = async {
             for formed in formed {
@@ -84,6 +95,7 @@ pub fn run(mut config: Config, nodes: &[NodeId], ready: impl FnOnce(&Config, u64
             }
             () = serving => ready(&config, wall_clock().0.saturating_sub(started.0)),
         }
+        supervisor::notify("STATUS=serving");
         stopping.await;
         stop(running, others_go_on).await;
         Ok(())
@@ -109,6 +121,7 @@ impl Running {
 async fn launch(
     config: Arc<Config>,
     id: NodeId,
+    protection: Protection,
     started: Millis,
     arbiters: &mut Vec<Arbiter>,
 ) -> Result<Running> {
@@ -137,7 +150,7 @@ async fn launch(
     let lost = || Error::Io("starting a node".into(), std::io::Error::other("its thread ended"));
     let Some(first) = handles.first() else { return Err(lost()) };
     first.spawn(async move {
-        let mut node: Node = match start(config, id, on, birth).await {
+        let mut node: Node = match start(config, id, on, birth, protection).await {
             Ok(node) => node,
             Err(error) => {
                 // The main thread waits for this.
@@ -176,6 +189,7 @@ fn give_up(why: &str) {
 }
 
 async fn stop(running: Vec<Running>, others_go_on: bool) {
+    supervisor::notify("STOPPING=1");
     let mut waiting = Vec::new();
     for Running { id, stop, stopped, .. } in running {
         log::info!(target: "node", "stopping node {id}");
@@ -188,10 +202,44 @@ async fn stop(running: Vec<Running>, others_go_on: bool) {
     }
 }
 
+/// At each SIGHUP: reads certificates and secrets again, and takes the log level if the file has a new one.
+async fn reload(mut hangups: Signal, config: Arc<Config>, reloaders: Vec<Reloader>) {
+    let mut level = config.log_level;
+    while let Some(file) = &config.file {
+        reloaders.iter().for_each(Reloader::warn_of_expiry);
+        match tokio::time::timeout(std::time::Duration::from_hours(24), hangups.recv()).await {
+            Ok(Some(())) => {}
+            Ok(None) => return,
+            Err(_) => continue,
+        }
+        match Config::load(file) {
+            Ok(new) => {
+                if std::mem::replace(&mut level, new.log_level) != level {
+                    log::set_max_level(level);
+                }
+                if new.security != config.security {
+                    log::warn!(target: "node", "changed users need ACL LOAD, other settings of security a restart");
+                }
+            }
+            Err(error) => log::error!(target: "node", "the log level stays: {error}"),
+        }
+        match reloaders.iter().try_for_each(|node| node.reload(&config)) {
+            Ok(()) => {
+                log::info!(target: "node", "reloaded certificates and secrets, log level {}", log::max_level())
+            }
+            Err(error) => {
+                log::error!(target: "node", "certificates and secrets stay as they were: {error}")
+            }
+        }
+    }
+}
+
+fn listen(kind: SignalKind) -> Result<Signal> {
+    signal(kind).map_err(|error| Error::Io("listening for signals".into(), error))
+}
+
 /// Listens for SIGINT and SIGTERM at once; what it returns waits for one.
 fn told_to_stop() -> Result<impl Future<Output = ()>> {
-    let listen =
-        |kind| signal(kind).map_err(|error| Error::Io("listening for signals".into(), error));
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
     Ok(async move {

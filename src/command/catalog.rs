@@ -1,4 +1,4 @@
-//! The catalog: the cluster's scripts and libraries of functions.
+//! The catalog: the cluster's scripts, libraries of functions and users.
 //!
 //! It is a table that no client can select, in one partition of the strongest storage class. So it is logged,
 //! replicated and copied to snapshots like any other. Every request may be carried out twice without harm.
@@ -37,6 +37,9 @@ const FLUSHES: &[u8] = b"flushes";
 /// All libraries as `FUNCTION DUMP` has them, and the digest of that.
 const LIBRARIES: &[u8] = b"libraries";
 const VERSION: &[u8] = b"version";
+/// All users as text, and the number of that revision.
+const USERS: &[u8] = b"users";
+const REVISION: &[u8] = b"revision";
 
 /// What the catalog is asked. Each tells what the content of its answer is.
 #[derive(Clone, Copy, Debug)]
@@ -55,6 +58,10 @@ pub enum CatalogQuery<'a> {
     Flush,
     /// Replace the libraries if they are of this version.
     Swap(Sha, &'a [u8]),
+    /// The users, if their revision is later than this one.
+    Users(u64),
+    /// Keep these users if their revision is later. Has the users that are kept then.
+    PutUsers(u64, &'a [u8]),
 }
 
 /// What the catalog answers, as of after the request.
@@ -74,6 +81,10 @@ pub const NO_LIBRARIES: Sha = Sha([0; DIGEST_BYTES]);
 impl CatalogQuery<'_> {
     /// The request as an operation of the partition that has the catalog.
     pub fn batch(self, partition: PartitionId) -> Batch {
+        // A revision stands in the place of a digest.
+        let padded = |revision: u64| {
+            Sha(std::array::from_fn(|at| *revision.to_le_bytes().get(at).unwrap_or(&0)))
+        };
         let (code, verb, digest, content): (_, &[u8], _, &[u8]) = match self {
             CatalogQuery::Libraries(version) => (READ, b"libraries", version, b""),
             CatalogQuery::Source(sha) => (READ, b"source", sha, b""),
@@ -82,6 +93,8 @@ impl CatalogQuery<'_> {
             CatalogQuery::Remember(sha, source) => (CHANGE, b"remember", sha, source),
             CatalogQuery::Flush => (CHANGE, b"flush", NO_LIBRARIES, b""),
             CatalogQuery::Swap(version, libraries) => (CHANGE, b"swap", version, libraries),
+            CatalogQuery::Users(revision) => (READ, USERS, padded(revision), b""),
+            CatalogQuery::PutUsers(revision, text) => (CHANGE, USERS, padded(revision), text),
         };
         let mut batch = Batch::new();
         batch.push(OpHead::without_keys(code, partition), [verb, &digest.0, content]);
@@ -109,6 +122,7 @@ fn read(call: &mut Call<'_>) {
     let content = match call.args.get(0) {
         b"libraries" if catalog.version().0 != digest => Some(catalog.get(LIBRARIES).to_vec()),
         b"source" if catalog.has(digest) => Some(catalog.get(digest).to_vec()),
+        USERS if catalog.number(REVISION) > revision(digest) => Some(catalog.get(USERS).to_vec()),
         b"exists" => {
             let digests = call.args.get(2).chunks(DIGEST_BYTES);
             Some(digests.map(|digest| u8::from(catalog.has(digest))).collect())
@@ -129,9 +143,21 @@ fn change(call: &mut Call<'_>) {
             catalog.put(LIBRARIES, content);
             catalog.put(VERSION, &Sha::of(content).0);
         }
+        USERS => {
+            if revision(digest) > catalog.number(REVISION) {
+                catalog.put(USERS, content);
+                catalog.put(REVISION, &revision(digest).to_le_bytes());
+            }
+            let kept = catalog.get(USERS).to_vec();
+            return answer(call, Some(&kept));
+        }
         _ => is_done = false,
     }
     answer(call, is_done.then_some(b""));
+}
+
+fn revision(padded: &[u8]) -> u64 {
+    padded.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
 fn answer(call: &mut Call<'_>, content: Option<&[u8]>) {

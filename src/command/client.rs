@@ -1,9 +1,11 @@
 //! What a connection is, apart from its socket.
 
+use super::acl::AclCommand;
 use super::argv::Argv;
+use super::connection::{HelloOptions, hello};
 use super::facts::Facts;
 use super::reply::Reply;
-use super::spec::{self, Spec};
+use super::spec::{self, Run, Spec};
 use super::tracking::redirection;
 use crate::ids::{Millis, TableIndex};
 use crate::pubsub::{TopicCounts, TrackingMode};
@@ -14,6 +16,8 @@ use std::sync::Arc;
 pub struct Client {
     /// Counted by the node, never given twice.
     pub id: u64,
+    /// The name of its user, once it is logged in.
+    pub user: Option<Arc<[u8]>>,
     /// What `CLIENT SETNAME` called it; empty at first.
     pub name: String,
     /// The client library's name, from `CLIENT SETINFO`.
@@ -50,6 +54,8 @@ pub struct Client {
     pub query_bytes: usize,
     /// Room for more of them.
     pub query_free: usize,
+    /// The commands it has queued since `MULTI`.
+    pub queued: Option<usize>,
     /// Bytes of replies that wait for it to read.
     pub output_bytes: usize,
 }
@@ -73,6 +79,7 @@ impl Client {
     pub fn new(id: u64, address: String, local_address: String, now: Millis) -> Client {
         Client {
             id,
+            user: None,
             name: String::new(),
             lib_name: String::new(),
             lib_ver: String::new(),
@@ -91,6 +98,7 @@ impl Client {
             last: None,
             query_bytes: 0,
             query_free: 0,
+            queued: None,
             output_bytes: 0,
         }
     }
@@ -99,7 +107,16 @@ impl Client {
     pub fn foresee(&mut self, spec: &Spec, argv: Argv<'_>, facts: &Facts) {
         if let Some(run) = spec.session() {
             run(self, facts, argv, &mut Reply::new(&mut Vec::new(), false));
+        } else if let Run::Acl(AclCommand::Hello) = spec.run
+            && let Ok(options) = HelloOptions::read(argv)
+        {
+            hello(self, options, &mut Reply::new(&mut Vec::new(), false));
         }
+    }
+
+    /// The name of its user. As in Redis, that is `default` before it has logged in.
+    pub fn user_name(&self) -> &[u8] {
+        self.user.as_deref().unwrap_or(b"default")
     }
 
     /// Forgets what the connection chose (`RESET`). Its library stays what it is.
@@ -139,6 +156,7 @@ impl Client {
     pub fn info(&self) -> ClientInfo {
         ClientInfo {
             id: self.id,
+            user: self.user.clone().unwrap_or_else(|| self.user_name().into()),
             name: self.name.clone(),
             lib_name: self.lib_name.clone(),
             lib_ver: self.lib_ver.clone(),
@@ -155,6 +173,7 @@ impl Client {
             last: self.last,
             query_bytes: self.query_bytes,
             query_free: self.query_free,
+            queued: self.queued,
             output_bytes: self.output_bytes,
         }
     }
@@ -165,6 +184,8 @@ impl Client {
 pub struct ClientInfo {
     /// Counted by the node, never given twice.
     pub id: u64,
+    /// The name of its user.
+    pub user: Arc<[u8]>,
     /// What `CLIENT SETNAME` called it.
     pub name: String,
     /// The client library's name.
@@ -197,6 +218,8 @@ pub struct ClientInfo {
     pub query_bytes: usize,
     /// Room for more of them.
     pub query_free: usize,
+    /// The commands it has queued since `MULTI`.
+    pub queued: Option<usize>,
     /// Bytes of replies that wait for it to read.
     pub output_bytes: usize,
 }
@@ -210,6 +233,7 @@ impl ClientInfo {
         self.last = client.last;
         self.query_bytes = client.query_bytes;
         self.query_free = client.query_free;
+        self.queued = client.queued;
         self.output_bytes = client.output_bytes;
     }
 
@@ -218,6 +242,7 @@ impl ClientInfo {
         let flags = [
             (self.monitor, 'O'),
             (self.topics.any(), 'P'),
+            (self.queued.is_some(), 'x'),
             (self.blocked, 'b'),
             (self.tracking.is_on, 't'),
             (self.tracking.is_broadcast, 'B'),
@@ -227,11 +252,14 @@ impl ClientInfo {
     }
 
     /// Its line in `CLIENT LIST`: the fields of Redis's that a session knows.
+    /// Arguments and replies have no memory here but the two buffers; redis-py insists
+    /// on their fields all the same.
     pub fn describe(&self, now: Millis) -> String {
         let seconds_since = |then: Millis| now.0.saturating_sub(then.0) / 1000;
         format!(
-            "id={} addr={} laddr={} name={} age={} idle={} flags={} db={} sub={} psub={} ssub={} qbuf={} qbuf-free={} \
-             omem={} tot-mem={} cmd={} user=default redir={} resp={} lib-name={} lib-ver={}\n",
+            "id={} addr={} laddr={} name={} age={} idle={} flags={} db={} sub={} psub={} ssub={} \
+             multi={} qbuf={} qbuf-free={} argv-mem=0 obl=0 oll=0 omem={} tot-mem={} cmd={} \
+             user={} redir={} resp={} lib-name={} lib-ver={}\n",
             self.id,
             self.address,
             self.local_address,
@@ -243,11 +271,13 @@ impl ClientInfo {
             self.topics.channels,
             self.topics.patterns,
             self.topics.shards,
+            self.queued.map_or_else(|| "-1".into(), |count| count.to_string()),
             self.query_bytes,
             self.query_free,
             self.output_bytes,
             self.query_bytes + self.query_free + self.output_bytes,
             self.last.map_or_else(|| "NULL".into(), spec::full_name),
+            String::from_utf8_lossy(&self.user),
             redirection(&self.tracking),
             if self.resp3 { 3 } else { 2 },
             self.lib_name,

@@ -1,5 +1,6 @@
 //! Commands on the connection itself.
 
+use super::acl::AclCommand;
 use super::argv::Argv;
 use super::client::{Client, ReplyMode, Then, is_plain, text};
 use super::facts::{Facts, REDIS_VERSION};
@@ -20,13 +21,13 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "auth", arity: -2, flags: NOSCRIPT | LOADING | STALE | FAST | NO_AUTH | ALLOW_BUSY, keys: NO_KEYS, run: Run::Session(auth),
-        doc: doc("1.0.0", "Is answered as by a server without passwords.", "[username] password") },
+    Spec { name: "auth", arity: -2, flags: NOSCRIPT | LOADING | STALE | FAST | NO_AUTH | ALLOW_BUSY, keys: NO_KEYS, run: Run::Acl(AclCommand::Auth),
+        doc: doc("1.0.0", "Logs the connection in as a user.", "[username] password") },
     Spec { name: "client", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: CLIENT, bare: None },
         doc: doc("2.4.0", "Holds the commands on client connections.", "") },
     Spec { name: "echo", arity: 2, flags: FAST | LOADING | STALE, keys: NO_KEYS, run: Run::Session(echo),
         doc: doc("1.0.0", "Answers what it is given.", "message") },
-    Spec { name: "hello", arity: -1, flags: NOSCRIPT | LOADING | STALE | FAST | NO_AUTH | ALLOW_BUSY, keys: NO_KEYS, run: Run::Session(hello),
+    Spec { name: "hello", arity: -1, flags: NOSCRIPT | LOADING | STALE | FAST | NO_AUTH | ALLOW_BUSY, keys: NO_KEYS, run: Run::Acl(AclCommand::Hello),
         doc: doc("6.0.0", "Chooses the protocol and tells who answers.", "[protover [AUTH username password] [SETNAME clientname]]") },
     Spec { name: "ping", arity: -1, flags: FAST, keys: NO_KEYS, run: Run::Session(ping),
         doc: doc("1.0.0", "Answers PONG, or what it is given.", "[message]") },
@@ -79,20 +80,6 @@ const CLIENT: &[Spec] = &[
     Spec { name: "unpause", arity: 2, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Node(client_unpause),
         doc: doc("6.2.0", "Ends CLIENT PAUSE.", "") },
 ];
-
-fn auth(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
-    match argv.len() {
-        2 => reply.error(
-            "ERR AUTH <password> called without any password configured for the default user. Are \
-             you sure your configuration is correct?",
-        ),
-        // There is the one user without a password: every password is right for it.
-        3 if argv.get(1) == b"default" => reply.ok(),
-        3 => reply.error("WRONGPASS invalid username-password pair or user is disabled."),
-        _ => reply.error(SYNTAX),
-    }
-    Then::Continue
-}
 
 fn ping(client: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
     match argv.len() {
@@ -147,45 +134,55 @@ fn select(client: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>)
 const NAME_NOT_PLAIN: &str =
     "ERR Client names cannot contain spaces, newlines or special characters.";
 
-fn hello(client: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
-    let mut resp3 = client.resp3;
-    let mut name = None;
-    if argv.len() > 1 {
-        match parse_int(argv.get(1)) {
-            Some(2) => resp3 = false,
-            Some(3) => resp3 = true,
-            Some(_) => return answer(reply, "NOPROTO unsupported protocol version"),
-            None => {
-                return answer(reply, "ERR Protocol version is not an integer or out of range");
+/// What `HELLO` asks for.
+#[derive(Default)]
+pub struct HelloOptions<'a> {
+    resp3: Option<bool>,
+    name: Option<String>,
+    /// A user and a password to log in with.
+    pub login: Option<(&'a [u8], &'a [u8])>,
+}
+
+impl HelloOptions<'_> {
+    /// Reads a request.
+    ///
+    /// # Errors
+    /// What its client is told.
+    pub fn read(argv: Argv<'_>) -> Result<HelloOptions<'_>, Vec<u8>> {
+        let resp3 = match parse_int(argv.get(1)) {
+            _ if argv.len() == 1 => None,
+            Some(version @ (2 | 3)) => Some(version == 3),
+            Some(_) => return Err("NOPROTO unsupported protocol version".into()),
+            None => return Err("ERR Protocol version is not an integer or out of range".into()),
+        };
+        let (mut options, mut at) = (HelloOptions { resp3, ..HelloOptions::default() }, 2);
+        while at < argv.len() {
+            let (option, more) = (argv.get(at), argv.len() - 1 - at);
+            if option.eq_ignore_ascii_case(b"auth") && more >= 2 {
+                options.login = Some((argv.get(at + 1), argv.get(at + 2)));
+                at += 3;
+            } else if option.eq_ignore_ascii_case(b"setname") && more >= 1 {
+                if !is_plain(argv.get(at + 1)) {
+                    return Err(NAME_NOT_PLAIN.into());
+                }
+                options.name = Some(text(argv, at + 1));
+                at += 2;
+            } else {
+                let shown = clip(option, usize::MAX);
+                return Err(
+                    [b"ERR Syntax error in HELLO option '".as_slice(), shown, b"'"].concat()
+                );
             }
         }
+        Ok(options)
     }
-    let mut at = 2;
-    while at < argv.len() {
-        let more = argv.len() - 1 - at;
-        let option = argv.get(at);
-        if option.eq_ignore_ascii_case(b"auth") && more >= 2 {
-            // There is the one user without a password: every password is right for it.
-            if argv.get(at + 1) != b"default" {
-                let text = "WRONGPASS invalid username-password pair or user is disabled.";
-                return answer(reply, text);
-            }
-            at += 3;
-        } else if option.eq_ignore_ascii_case(b"setname") && more >= 1 {
-            if !is_plain(argv.get(at + 1)) {
-                return answer(reply, NAME_NOT_PLAIN);
-            }
-            name = Some(text(argv, at + 1));
-            at += 2;
-        } else {
-            let shown = clip(option, usize::MAX);
-            let text = [b"ERR Syntax error in HELLO option '".as_slice(), shown, b"'"].concat();
-            reply.error_bytes(&text);
-            return Then::Continue;
-        }
-    }
+}
+
+/// Answers `HELLO` to a client that is logged in.
+pub fn hello(client: &mut Client, options: HelloOptions<'_>, reply: &mut Reply<'_>) {
+    let resp3 = options.resp3.unwrap_or(client.resp3);
     client.resp3 = resp3;
-    if let Some(name) = name {
+    if let Some(name) = options.name {
         client.name = name;
     }
     reply.set_resp3(resp3);
@@ -204,7 +201,6 @@ fn hello(client: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) 
     reply.bulk(b"master");
     reply.bulk(b"modules");
     reply.array(0);
-    Then::Continue
 }
 
 fn answer(reply: &mut Reply<'_>, error: &str) -> Then {
@@ -317,12 +313,7 @@ fn client_kill(
             () if is("addr") => selection.address = Some(value.to_vec()),
             () if is("laddr") => selection.local_address = Some(value.to_vec()),
             () if is("type") => selection.of_type = Some(client_type(value, reply)?),
-            () if is("user") && value == b"default" => {}
-            () if is("user") => {
-                let shown = clip(value, usize::MAX);
-                reply.error_bytes(&[b"ERR No such user '".as_slice(), shown, b"'"].concat());
-                return None;
-            }
+            () if is("user") => selection.user = Some(value.to_vec()),
             () if is("skipme") && value.eq_ignore_ascii_case(b"yes") => {
                 selection.but = Some(client.id);
             }

@@ -9,7 +9,10 @@ use super::argv::Argv;
 use super::client::{Client, Then};
 use super::facts::Facts;
 use super::reply::Reply;
-use super::spec::{self, Keys, NO_KEYS, READONLY, Spec};
+use super::sort;
+use super::spec::{self, CommandGroup, Keys, NO_KEYS, READONLY, SORTS, Spec};
+use crate::batch::{Batch, OpHead};
+use crate::ids::{PartitionId, TableIndex};
 use crate::store::number::parse_int;
 
 /// What is done with a run of keys.
@@ -123,7 +126,7 @@ fn key_specs(spec: &Spec) -> Vec<KeySpec> {
         "xadd" => noted("UPDATE instead of INSERT because of the optional trimming feature", ALTER),
         "linsert" | "lpush" | "lpushx" | "rpush" | "rpushx" | "hsetnx" | "sadd" | "pfadd"
         | "create" | "createconsumer" => vec![all(EXTEND)],
-        "hincrby" | "hincrbyfloat" | "zincrby" => vec![all(CHANGE)],
+        "hincrby" | "hincrbyfloat" | "zincrby" | "hgetex" => vec![all(CHANGE)],
         "exists" | "touch" | "type" | "strlen" | "watch" | "usage" | "encoding" | "freq"
         | "idletime" | "refcount" => vec![all(LOOK)],
         "del" | "unlink" => vec![all(REMOVE)],
@@ -131,7 +134,7 @@ fn key_specs(spec: &Spec) -> Vec<KeySpec> {
         "move" | "incr" | "incrby" | "incrbyfloat" | "decr" | "decrby" | "getset" | "setbit" => {
             vec![all(CHANGE)]
         }
-        "getdel" => vec![all(TAKE)],
+        "getdel" | "hgetdel" => vec![all(TAKE)],
         "mset" | "setex" | "psetex" | "restore" => vec![all(REPLACE)],
         "msetnx" | "setnx" => vec![all(CREATE)],
         "getex" => noted("RW and UPDATE because it changes the TTL", CHANGE),
@@ -312,15 +315,89 @@ fn only_gets(argv: Argv<'_>) -> bool {
     true
 }
 
+/// What a command does with its key, where that depends on its options.
+fn narrowed(spec: &Spec, argv: Argv<'_>) -> Option<&'static [&'static str]> {
+    match spec.name {
+        "set" if argv.from(3).any(|word| word.eq_ignore_ascii_case(b"get")) => Some(CHANGE),
+        "set" => Some(REPLACE),
+        "bitfield" if only_gets(argv) => Some(READ),
+        "bitfield" => Some(CHANGE),
+        _ => None,
+    }
+}
+
+/// What is done with a key's value, as access rules see it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyUse(u8);
+
+impl KeyUse {
+    /// Nothing: its type or its length is told, say.
+    pub const NONE: KeyUse = KeyUse(0);
+    /// Some of it is told or copied.
+    pub const READ: KeyUse = KeyUse(1);
+    /// It is changed.
+    pub const WRITE: KeyUse = KeyUse(2);
+    /// Both.
+    pub const BOTH: KeyUse = KeyUse(3);
+
+    /// This and another use.
+    pub fn and(self, other: KeyUse) -> KeyUse {
+        KeyUse(self.0 | other.0)
+    }
+
+    /// Whether it includes another use.
+    #[inline]
+    pub fn covers(self, other: KeyUse) -> bool {
+        self.0 & other.0 == other.0
+    }
+
+    fn of(flags: &[&str]) -> KeyUse {
+        flags.iter().fold(KeyUse::NONE, |all, flag| match *flag {
+            "access" => all.and(KeyUse::READ),
+            "insert" | "update" | "delete" => all.and(KeyUse::WRITE),
+            _ => all,
+        })
+    }
+}
+
+/// The most that a command does with its first key, and with the others.
+pub fn key_uses(spec: &Spec) -> (KeyUse, KeyUse) {
+    let runs = key_specs(spec);
+    let of = |run: Option<&KeySpec>| run.map_or(KeyUse::BOTH, |run| KeyUse::of(run.flags));
+    (of(runs.first()), of(runs.last()))
+}
+
+/// What a request does with its first key, where that depends on its options.
+pub fn narrowed_use(spec: &Spec, argv: Argv<'_>) -> Option<KeyUse> {
+    narrowed(spec, argv).map(KeyUse::of)
+}
+
+/// Visits the keys that a request will lock, or declares for its script.
+pub fn visit_keys(spec: &Spec, argv: Argv<'_>, visit: &mut dyn FnMut(&[u8])) {
+    if let Some(callee) = spec.callee() {
+        let count = callee.keys(argv.get(2), argv.len().saturating_sub(3)).unwrap_or(0);
+        return argv.from(3).take(count).for_each(visit);
+    }
+    let Some((code, reach)) = spec.data().and_then(|data| Some((data.code, data.reach?))) else {
+        return spec.keys.positions(argv.len()).for_each(|at| visit(argv.get(at)));
+    };
+    let mut batch = Batch::new();
+    batch.push(OpHead::without_keys(code, PartitionId(0)), argv.from(1));
+    reach(TableIndex::default(), batch.op(0).args, &mut |_, key| visit(key));
+}
+
+/// The part of a request that reads the values of keys which it does not name, if any does.
+pub fn unnamed_keys(spec: &Spec, argv: Argv<'_>) -> Option<&'static str> {
+    match (spec.doc.group, spec.name) {
+        (CommandGroup::Cluster, "backup" | "image") => Some("A backup"),
+        _ if spec.flags & SORTS != 0 => sort::roaming_option(argv),
+        _ => None,
+    }
+}
+
 /// The keys of a request and what is done with each.
 fn keys_of<'a>(spec: &Spec, argv: Argv<'a>) -> Option<Vec<(&'a [u8], &'static [&'static str])>> {
-    let flags = |flags| match spec.name {
-        "set" if argv.from(3).any(|word| word.eq_ignore_ascii_case(b"get")) => CHANGE,
-        "set" => REPLACE,
-        "bitfield" if only_gets(argv) => READ,
-        "bitfield" => CHANGE,
-        _ => flags,
-    };
+    let flags = |flags| narrowed(spec, argv).unwrap_or(flags);
     let mut keys = Vec::new();
     for run in key_specs(spec) {
         match run.place {

@@ -132,6 +132,8 @@ pub struct NodeFacts {
     pub port: u16,
     /// Its port for the other nodes.
     pub peer_port: u16,
+    /// Its port for clients that speak TLS, if they have one of their own.
+    pub tls_port: Option<u16>,
     /// Whether it can be reached.
     pub linked: bool,
     /// Runs of slots that it leads: the first and the last of each.

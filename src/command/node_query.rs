@@ -120,6 +120,8 @@ pub struct Selection {
     pub address: Option<Vec<u8>>,
     /// The node's end.
     pub local_address: Option<Vec<u8>>,
+    /// Their user.
+    pub user: Option<Vec<u8>>,
     /// Only clients of this type.
     pub of_type: Option<ClientType>,
     /// Not this one.
@@ -163,6 +165,7 @@ impl Selection {
             && self.ids.as_ref().is_none_or(|ids| ids.contains(&info.id))
             && is(&self.address, &info.address)
             && is(&self.local_address, &info.local_address)
+            && self.user.as_ref().is_none_or(|user| **user == *info.user)
             && self.but != Some(info.id)
     }
 }

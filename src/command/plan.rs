@@ -7,6 +7,7 @@
 //! belongs.
 
 use super::Redis;
+use super::acl::AclCommand;
 use super::argv::Argv;
 use super::blocking;
 use super::eventual;
@@ -54,6 +55,8 @@ pub enum Plan {
     PubSub(PubSubCall),
     /// By the session, which finds scripts and has them run.
     Script(ScriptCommand),
+    /// By the session, with the users of the cluster.
+    Acl(AclCommand),
     /// By one partition: the command as it is, its arguments as the operation's.
     One(OpHead),
     /// By several partitions at one moment: a transaction.
@@ -141,6 +144,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &Placing<'_>) -> Plan {
             (Run::Node(run), _) => Plan::Node(*run),
             (Run::PubSub(call), _) => Plan::PubSub(*call),
             (Run::Script(command), _) => Plan::Script(*command),
+            (Run::Acl(command), _) => Plan::Acl(*command),
             (_, Some(run)) => Plan::Session(run),
             (_, None) => Plan::Refused("ERR syntax error".into()),
         };

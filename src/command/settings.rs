@@ -3,8 +3,8 @@
 //! Each node has its own, begun from `cluster.yaml` and lost with the process: the file is the
 //! same on all nodes, so no node rewrites it. `CONFIG SET` takes what acts here (limits, slow log,
 //! latency monitor, sizes of small collections) and what cannot hurt because nothing here depends on
-//! it. What would promise something that is not there (a log on disk, a
-//! password) can only be set to what it is.
+//! it. What would promise something that is not there (a file of Redis's kind,
+//! eviction) can only be set to what it is.
 
 use crate::store::collection::Thresholds;
 use crate::store::glob;
@@ -45,7 +45,6 @@ use SettingKind::{
 
 const INT: i64 = i32::MAX as i64;
 const NO_DISK: &str = "nothing is written to disk";
-const NO_PASSWORDS: &str = "there are no passwords";
 const NO_REPLICAS: &str = "there are no replicas of Redis's kind";
 const NO_EVICTION: &str = "keys are not evicted";
 const IN_FILE: &str = "it is set in cluster.yaml";
@@ -64,6 +63,12 @@ const POLICIES: &[&str] = &[
 
 /// Name, value at first, what it may be.
 const ROWS: &[(&str, &str, SettingKind)] = &[
+    (
+        "acl-pubsub-default",
+        "resetchannels",
+        Fixed("give users the rule allchannels", &Word(&["allchannels", "resetchannels"])),
+    ),
+    ("acllog-max-len", "128", UpTo(&Number(0, i64::MAX), 10_000)),
     ("activedefrag", "no", Fixed("there is nothing to defragment", &Switch)),
     ("activerehashing", "yes", Switch),
     ("appendfsync", "everysec", Fixed(NO_DISK, &Word(&["everysec", "always", "no"]))),
@@ -102,7 +107,7 @@ const ROWS: &[(&str, &str, SettingKind)] = &[
     ("list-max-ziplist-size", "-2", Number(i32::MIN as i64, INT)),
     ("loglevel", "notice", Fixed(IN_FILE, &Word(&["debug", "verbose", "notice", "warning"]))),
     ("lua-time-limit", "5000", Number(0, i64::MAX)),
-    ("masterauth", "", Fixed(NO_PASSWORDS, &Text)),
+    ("masterauth", "", Fixed(NO_REPLICAS, &Text)),
     ("maxclients", "10000", UpTo(&Number(1, u32::MAX as i64), 1_000_000)),
     ("maxmemory", "0", Bytes(0, i64::MAX)),
     ("maxmemory-policy", "noeviction", Fixed(NO_EVICTION, &Word(POLICIES))),
@@ -114,7 +119,7 @@ const ROWS: &[(&str, &str, SettingKind)] = &[
     ("repl-backlog-size", "1048576", Fixed(NO_REPLICAS, &Bytes(1, i64::MAX))),
     ("replica-read-only", "yes", Fixed(NO_REPLICAS, &Switch)),
     ("replicaof", "", Immutable),
-    ("requirepass", "", Fixed(NO_PASSWORDS, &Text)),
+    (REQUIREPASS, "", Text),
     ("save", "", Fixed(NO_DISK, &Saves)),
     ("set-max-intset-entries", "512", Number(0, i64::MAX)),
     ("slowlog-log-slower-than", "10000", Number(-1, i64::MAX)),
@@ -130,6 +135,9 @@ const ROWS: &[(&str, &str, SettingKind)] = &[
     ("zset-max-ziplist-entries", "128", Number(0, i64::MAX)),
     ("zset-max-ziplist-value", "64", Bytes(0, i64::MAX)),
 ];
+
+/// Setting it changes the user `default`. Its value is not kept, so it is never shown.
+pub const REQUIREPASS: &str = "requirepass";
 
 /// Settings whose value is the same on all nodes of a cluster.
 const SHARED: &[&str] = &["notify-keyspace-events"];
@@ -385,7 +393,9 @@ fn judge(kind: SettingKind, value: &[u8], now: &str) -> Result<String, String> {
             Some(classes) => Ok(classes.to_string()),
             None => Err("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.".into()),
         },
-        Text => Ok(text(value)),
+        Text => {
+            String::from_utf8(value.to_vec()).map_err(|_| "argument must be text in UTF-8".into())
+        }
         UpTo(kind, most) => {
             let value = judge(*kind, value, now)?;
             match (kind, parse_int(value.as_bytes())) {
@@ -472,7 +482,6 @@ mod tests {
         for (name, value, why) in [
             ("appendonly", "yes", "nothing is written to disk"),
             ("save", "900 1", "nothing is written to disk"),
-            ("requirepass", "secret", "there are no passwords"),
             ("maxmemory-policy", "allkeys-lru", "keys are not evicted"),
             ("port", "1", "can't set immutable config"),
             ("maxclients", "many", "argument couldn't be parsed into an integer"),

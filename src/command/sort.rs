@@ -5,6 +5,7 @@
 //! the command is gathered wherever it has such a pattern: it is run where its key has come to, and
 //! begins again with the keys that it missed there.
 
+use super::argv::Argv;
 use super::spec::{
     ANSWERS_VALUES, CommandGroup, DANGEROUS, DENYOOM, Doc, GOES_THROUGH, KEY, MOVABLE_KEYS,
     READONLY, SORTS, Spec, Split, WRITE, reaching,
@@ -124,6 +125,23 @@ pub(super) fn roams<'a>(spec: &Spec, args: impl Iterator<Item = &'a [u8]>) -> bo
             let names = option.eq_ignore_ascii_case(b"by") || option.eq_ignore_ascii_case(b"get");
             names && word.contains(&b'*')
         })
+}
+
+/// The first option that may read keys which the command does not name.
+pub(super) fn roaming_option(argv: Argv<'_>) -> Option<&'static str> {
+    let mut at = 2;
+    while at + 1 < argv.len() {
+        let is = |name: &[u8]| argv.get(at).eq_ignore_ascii_case(name);
+        at += match () {
+            () if is(b"get") => return Some("GET option of SORT"),
+            () if is(b"by") && argv.get(at + 1).contains(&b'*') => {
+                return Some("BY option of SORT");
+            }
+            () if is(b"by") || is(b"store") => 2,
+            () => 1,
+        };
+    }
+    None
 }
 
 fn sort(call: &mut Call<'_>) -> Answer {

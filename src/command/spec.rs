@@ -7,6 +7,7 @@
 //! compiler, so a name or a code that is given twice does not compile.
 
 use super::Call;
+use super::acl::{self, AclCommand};
 use super::argv::Argv;
 use super::client::{Client, Then};
 use super::facts::Facts;
@@ -27,7 +28,7 @@ use crate::store::tables::Access;
 use std::ops::Range;
 
 /// All rows, a slice a group.
-const GROUPS: [&[Spec]; 26] = [
+const GROUPS: [&[Spec]; 27] = [
     connection::COMMANDS,
     server::COMMANDS,
     admin::COMMANDS,
@@ -54,6 +55,7 @@ const GROUPS: [&[Spec]; 26] = [
     blocking::COMMANDS,
     pubsub::COMMANDS,
     scripts::COMMANDS,
+    acl::COMMANDS,
 ];
 
 /// Operations that no client can name.
@@ -331,6 +333,8 @@ pub enum Run {
     PubSub(PubSubCall),
     /// In the session, which finds scripts and has them run.
     Script(ScriptCommand),
+    /// In the session, with the users of the cluster.
+    Acl(AclCommand),
     /// Its second word names the command proper.
     Container {
         /// The commands it holds.
@@ -571,7 +575,12 @@ impl Spec {
         match self.run {
             Run::Session(run) => Some(run),
             Run::Container { bare, .. } => bare,
-            Run::Data(_) | Run::Control(_) | Run::Node(_) | Run::PubSub(_) | Run::Script(_) => None,
+            Run::Data(_)
+            | Run::Control(_)
+            | Run::Node(_)
+            | Run::PubSub(_)
+            | Run::Script(_)
+            | Run::Acl(_) => None,
         }
     }
 
@@ -628,10 +637,12 @@ impl Spec {
         let works = !matches!(self.run, Run::Container { bare: None, .. });
         let group = |group| works && self.doc.group == group;
         let keyspace = group(CommandGroup::Generic) && !has(SORTS) || has(KEYSPACE);
+        // A right to read or write keys is no right to back up or inspect the cluster.
+        let of_keys = !group(CommandGroup::Cluster);
         let all = [
             (keyspace, "@keyspace"),
-            (has(READONLY) && !has(SCRIPTING), "@read"),
-            (has(WRITE), "@write"),
+            (has(READONLY) && !has(SCRIPTING) && of_keys, "@read"),
+            (has(WRITE) && of_keys, "@write"),
             (has(SORTS) || group(CommandGroup::Set), "@set"),
             (has(SORTS) || group(CommandGroup::SortedSet), "@sortedset"),
             (has(SORTS) || group(CommandGroup::List), "@list"),

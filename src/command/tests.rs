@@ -81,6 +81,14 @@ impl Cluster {
                     write!(way, ", then {then:?}").unwrap();
                 }
             }
+            Plan::Acl(super::acl::AclCommand::Hello) => {
+                match super::connection::HelloOptions::read(argv) {
+                    Ok(options) => super::connection::hello(&mut self.client, options, &mut reply),
+                    Err(error) => reply.error_bytes(&error),
+                }
+                way.push_str("session");
+            }
+            Plan::Acl(command) => way.push_str(&format!("users, {command:?}")),
             Plan::Script(call) => way.push_str(&format!("scripts, {call:?}")),
             Plan::PubSub(call) => way.push_str(&format!("messages, {call:?}")),
             Plan::Node(run) => {

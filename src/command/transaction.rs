@@ -235,6 +235,11 @@ pub struct Census {
 pub type Counts = BTreeMap<TableIndex, Option<i64>>;
 
 impl Queue {
+    /// How many commands it holds.
+    pub fn count(&self) -> usize {
+        self.commands.len()
+    }
+
     /// Queues a command.
     ///
     /// # Errors
@@ -264,6 +269,11 @@ impl Queue {
     }
 
     /// Its commands, in order.
+    pub fn commands(&self) -> impl Iterator<Item = (&'static Spec, Argv<'_>)> {
+        self.commands.iter().map(|(spec, words)| (*spec, words.argv()))
+    }
+
+    /// The same, to be kept.
     pub fn into_commands(self) -> Vec<(&'static Spec, ArgvBuf)> {
         self.commands
     }
@@ -440,6 +450,7 @@ impl ExecDraft {
             | Plan::Node(_)
             | Plan::PubSub(_)
             | Plan::Script(_)
+            | Plan::Acl(_)
             | Plan::Walk(_)
             | Plan::Refused(_) => Drafted::Later(spec, argv_buf),
         }

@@ -48,6 +48,8 @@ pub struct Limits {
     pub script_memory: usize,
     /// For how long a script may run before it is stopped without effect: 30 s.
     pub script_time: Duration,
+    /// How long a client may take for its TLS handshake and its login.
+    pub login: Duration,
 }
 
 impl Default for Limits {
@@ -72,6 +74,7 @@ impl Default for Limits {
             lock_wait: Duration::from_secs(5),
             failover_wait: Duration::from_secs(5),
             script_memory: 256 << 20,
+            login: Duration::from_secs(30),
             script_time: Duration::from_secs(30),
         }
     }

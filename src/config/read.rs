@@ -46,6 +46,13 @@ pub(super) fn config(text: &str) -> Result<Config, Fault> {
             "arbiters",
             "bind",
             "log",
+            "users",
+            "requirepass",
+            "acl_file",
+            "tls",
+            "secret",
+            "http_token",
+            "insecure",
         ],
     )?;
     let cluster = root.need("cluster", "give the cluster a name")?;
@@ -100,6 +107,7 @@ pub(super) fn config(text: &str) -> Result<Config, Fault> {
         },
         None => LevelFilter::Info,
     };
+    let security = super::security::security(&root, &nodes)?;
     let classes = Classes::of(&tables);
     let most = u16::MAX / classes.count() as u16;
     if let Some(field) = root.get("partitions").filter(|_| partitions > most) {
@@ -121,6 +129,7 @@ pub(super) fn config(text: &str) -> Result<Config, Fault> {
         bind,
         arbiters,
         limits,
+        security,
         log_level,
         file: None,
     })
@@ -139,7 +148,7 @@ fn nodes(list: &Field<'_>) -> Result<Vec<Node>, Fault> {
     }
     let mut nodes: Vec<Node> = Vec::with_capacity(entries.len());
     for entry in entries {
-        let section = entry.section(&["id", "host", "client", "peer", "http"])?;
+        let section = entry.section(&["id", "host", "client", "peer", "http", "tls_client"])?;
         let node = node(&section, &nodes)?;
         nodes.push(node);
     }
@@ -155,26 +164,33 @@ fn node(section: &Section<'_>, earlier: &[Node]) -> Result<Node, Fault> {
         return Err(field.fault(format!("id {id} is already used; give each node its own")));
     }
     let host = host(&section.need("host", "write the name or address others reach it at")?)?;
-    let mut ports = [0; 3];
-    for (index, service) in Service::ALL.into_iter().enumerate() {
-        let field = section.need(service.name(), "write the port it listens on")?;
+    let mut ports = Vec::new();
+    let mut port = |field: Field<'_>| {
         let port = field.number(1..=u16::MAX)?;
         let here = earlier.iter().filter(|node| node.host == host);
-        let mut used = here.flat_map(|node| Service::ALL.map(|other| (node.id, node.port(other))));
+        let all = |node: &Node| {
+            Service::ALL.map(|other| node.port(other)).into_iter().chain(node.tls_client)
+        };
+        let mut used = here.flat_map(|node| all(node).map(|port| (node.id, port)));
         if let Some((user, _)) = used.find(|(_, used)| *used == port) {
             return Err(field.fault(format!(
                 "port {port} is already used by node {user}; give each node ports of its own"
             )));
         }
-        if ports[..index].contains(&port) {
+        if ports.contains(&port) {
             return Err(field.fault(format!(
                 "port {port} is already used by node {id}; give each service a port of its own"
             )));
         }
-        ports[index] = port;
-    }
-    let [client, peer, http] = ports;
-    Ok(Node { id, host, client, peer, http })
+        ports.push(port);
+        Ok(port)
+    };
+    let mut needed =
+        |service: Service| port(section.need(service.name(), "write the port it listens on")?);
+    let (client, peer, http) =
+        (needed(Service::Client)?, needed(Service::Peer)?, needed(Service::Http)?);
+    let tls_client = section.get("tls_client").map(port).transpose()?;
+    Ok(Node { id, host, client, tls_client, peer, http })
 }
 
 /// A host name or an address at which others can reach a node.
@@ -385,6 +401,7 @@ fn limits(field: Field<'_>) -> Result<Limits, Fault> {
         "failover_wait",
         "script_memory",
         "script_time",
+        "login",
     ])?;
     let mut limits = Limits::default();
     // The protocol's own bounds: a length on the wire has 32 bits at most.
@@ -451,6 +468,9 @@ fn limits(field: Field<'_>) -> Result<Limits, Fault> {
     if let Some(field) = section.get("script_time") {
         limits.script_time =
             field.duration(Duration::from_millis(100)..=Duration::from_secs(3600))?;
+    }
+    if let Some(field) = section.get("login") {
+        limits.login = field.duration(Duration::from_millis(100)..=Duration::from_secs(3600))?;
     }
     if let Some(field) = section.get("lock_wait") {
         limits.lock_wait = field.duration(Duration::from_millis(1)..=Duration::from_secs(3600))?;

@@ -23,7 +23,17 @@ fn the_comments_of_the_sample_are_the_defaults() {
         let name = line.split(':').next().unwrap_or_default().trim_start();
         line.contains(':') && !name.is_empty() && !name.contains(' ')
     };
-    let uncommented: String = text
+    // The lines about security are examples.
+    let (head, rest) = text.split_once("# Who may come in").expect("a section");
+    let (security, tail) = rest.split_once("\n\n").expect("its end");
+    let examples = security.lines().filter_map(|line| line.strip_prefix("# "));
+    let examples = examples.filter(|line| setting(line) || line.starts_with("  "));
+    let examples: Vec<_> =
+        examples.filter(|line| !line.starts_with(['`']) && !line.starts_with("acl_file")).collect();
+    let protected = Config::parse("examples", &[text, &examples.join("\n")].concat());
+    assert!(protected.expect("valid").security.tls.is_some());
+    let uncommented: String = [head, tail]
+        .concat()
         .lines()
         .filter(|line| !line.starts_with("# bind") && !line.starts_with("# arbiters"))
         .map(|line| match line.strip_prefix("# ") {

@@ -163,12 +163,13 @@ pub(super) struct Section<'a> {
     path: String,
     place: Place,
     fields: &'a [(Spanned<String>, Tree)],
+    is_secret: bool,
 }
 
 impl<'a> Section<'a> {
     /// The document itself.
     pub(super) fn root(tree: &'a Tree, known: &[&str]) -> Result<Section<'a>, Fault> {
-        Field { path: String::new(), tree }.section(known)
+        Field { path: String::new(), tree, is_secret: false }.section(known)
     }
 
     /// The field of this name; one that is left empty is as good as left out.
@@ -177,7 +178,12 @@ impl<'a> Section<'a> {
         if matches!(tree.value, Value::Null) {
             return None;
         }
-        Some(Field { path: join(&self.path, name), tree })
+        Some(Field { path: join(&self.path, name), tree, is_secret: self.is_secret })
+    }
+
+    /// Whether a field is named, be it empty.
+    pub(super) fn names(&self, name: &str) -> bool {
+        self.fields.iter().any(|(key, _)| key.value == name)
     }
 
     /// The field of this name, which must be there; `right` says what it holds.
@@ -191,8 +197,11 @@ impl<'a> Section<'a> {
 }
 
 /// A value with the path that leads to it.
+#[derive(Clone)]
 pub(super) struct Field<'a> {
     path: String,
+    /// No message may repeat it, or anything in it.
+    is_secret: bool,
     tree: &'a Tree,
 }
 
@@ -202,8 +211,22 @@ impl<'a> Field<'a> {
         Fault { place: self.tree.place, path: self.path.clone(), problem: problem.into() }
     }
 
+    /// The same value, which may hold secrets.
+    pub(super) fn secret(self) -> Field<'a> {
+        Field { is_secret: true, ..self }
+    }
+
+    /// Its whole name.
+    pub(super) fn path(&self) -> &str {
+        &self.path
+    }
+
+    fn found(&self) -> String {
+        if self.is_secret { "something else".to_owned() } else { self.tree.kind() }
+    }
+
     fn expected(&self, what: &str) -> Fault {
-        self.fault(format!("expected {what}, found {}", self.tree.kind()))
+        self.fault(format!("expected {what}, found {}", self.found()))
     }
 
     /// A group of fields, none of them unknown.
@@ -221,11 +244,11 @@ impl<'a> Field<'a> {
             };
             return Err(Fault {
                 place: Place::of(key.referenced),
-                path: join(&self.path, &key.value),
+                path: if self.is_secret { self.path } else { join(&self.path, &key.value) },
                 problem: format!("unknown field; {hint}"),
             });
         }
-        Ok(Section { path: self.path, place: self.tree.place, fields })
+        Ok(Section { path: self.path, place: self.tree.place, fields, is_secret: self.is_secret })
     }
 
     /// A list's values.
@@ -233,7 +256,11 @@ impl<'a> Field<'a> {
         let Value::List(list) = &self.tree.value else {
             return Err(self.expected("a list"));
         };
-        let field = |(index, tree)| Field { path: format!("{}[{index}]", self.path), tree };
+        let field = |(index, tree)| Field {
+            path: format!("{}[{index}]", self.path),
+            tree,
+            is_secret: self.is_secret,
+        };
         Ok(list.iter().enumerate().map(field).collect())
     }
 
@@ -243,9 +270,17 @@ impl<'a> Field<'a> {
             Value::Text(text) => Ok(text),
             Value::Bool(_) | Value::Number(_) | Value::Fraction(_) => Err(self.fault(format!(
                 "expected text, found {}; quote it if that is meant",
-                self.tree.kind()
+                self.found()
             ))),
             _ => Err(self.expected("text")),
+        }
+    }
+
+    /// Yes or no.
+    pub(super) fn flag(&self) -> Result<bool, Fault> {
+        match self.tree.value {
+            Value::Bool(flag) => Ok(flag),
+            _ => Err(self.expected("true or false")),
         }
     }
 

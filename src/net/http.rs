@@ -8,19 +8,25 @@
 //! closed, and sooner if another one needs its place. (`axum::serve` has no such limits, so the
 //! connections are hyper's.)
 
+mod admission;
 mod answer;
 mod held;
 mod keys;
 mod percent;
 mod stream;
 
+pub use self::admission::{Admit, Caller, Proof};
 pub use self::keys::{Catalog, Command};
 
+use self::admission::Remote;
 use self::held::HeldBytes;
 use self::stream::Unread;
 use crate::metrics::{Sample, csv};
-use crate::net::listen::{Acceptor, TcpListener};
-use axum::extract::{ConnectInfo, FromRef, Query, State};
+use crate::net::credentials::LatestCredentials;
+use crate::net::listen::{Acceptor, TcpListener, TcpStream, turn_away};
+use crate::net::stream::Stream;
+use crate::net::tls::{TlsServer, begins_handshake};
+use axum::extract::{FromRef, Query, State};
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
@@ -39,7 +45,7 @@ use std::future::Future;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
@@ -56,12 +62,20 @@ const UNREAD_MAX: Duration = Duration::from_secs(60);
 /// Bytes of a request's head: a path has 64 KiB at most.
 const HEAD_BYTES_MAX: usize = 80 << 10;
 
+/// A connection that has not got in is closed after so many answers. They fit into its socket, so it
+/// cannot keep its place by leaving them unread.
+const STRANGER_REQUESTS_MAX: usize = 8;
+
 /// How long accepting rests when there is nothing to accept with.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// What those beyond the limit are told.
 const CROWDED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\n\
     content-length: 32\r\nconnection: close\r\n\r\n{\"error\":\"too many connections\"}";
+
+/// What a client is told that speaks no TLS where it should.
+const NOT_TLS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: application/json\r\n\
+    content-length: 34\r\nconnection: close\r\n\r\n{\"error\":\"this port speaks HTTPS\"}";
 
 /// What a request wants to know.
 #[derive(Debug)]
@@ -74,6 +88,8 @@ pub enum Ask {
     Metrics(oneshot::Sender<String>),
     /// Its throughput, second by second.
     Series(oneshot::Sender<Vec<Sample>>),
+    /// May this request go on?
+    Admit(Admit),
     /// Execute this.
     Command(Command),
 }
@@ -104,6 +120,7 @@ pub struct Unserved {
 /// None so far: what befalls one connection is no matter of the others.
 pub async fn serve(
     listener: TcpListener,
+    credentials: LatestCredentials,
     asks: mpsc::Sender<Ask>,
     catalog: Catalog,
     connections_max: usize,
@@ -115,8 +132,11 @@ pub async fn serve(
     }
     let held = HeldBytes::new(catalog.held_bytes_max);
     let site = Site { asks, held, catalog: Arc::new(catalog) };
-    let router = router.fallback(nothing).method_not_allowed_fallback(not_allowed).with_state(site);
-    serve_within(listener, router, HEAD_MAX, connections_max, stop).await;
+    let router = router.fallback(nothing).method_not_allowed_fallback(not_allowed);
+    let router = router
+        .layer(axum::middleware::from_fn_with_state(site.clone(), admission::admit))
+        .with_state(site);
+    serve_within(listener, credentials, router, HEAD_MAX, connections_max, stop).await;
     Ok(())
 }
 
@@ -150,6 +170,7 @@ fn routes() -> [(&'static str, MethodRouter<Site>); 8] {
 
 async fn serve_within(
     listener: TcpListener,
+    credentials: LatestCredentials,
     router: Router,
     head_max: Duration,
     connections_max: usize,
@@ -189,33 +210,70 @@ async fn serve_within(
             }
         }
         let [is_busy, is_behind] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
-        let stream = Unread::new(stream, UNREAD_MAX, is_behind.clone());
-        let (router, busy) = (TowerToHyperService::new(router.clone()), is_busy.clone());
-        let service = service_fn(move |mut request: Request<Incoming>| {
-            busy.store(true, Ordering::Relaxed);
-            request.extensions_mut().insert(ConnectInfo(address));
-            let (response, busy) = (router.call(request), busy.clone());
-            async move {
-                let mut response = response.await?;
-                busy.store(false, Ordering::Relaxed);
-                // It is true of this moment.
-                let never = HeaderValue::from_static("no-store");
-                response.headers_mut().insert(header::CACHE_CONTROL, never);
-                Ok::<_, Infallible>(response)
-            }
-        });
-        let connection = http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(head_max)
-            .max_buf_size(HEAD_BYTES_MAX)
-            .serve_connection(TokioIo::new(stream), service);
+        let (tls, flags) =
+            (credentials.borrow().http.clone(), [is_busy.clone(), is_behind.clone()]);
+        let connection = attend(stream, tls, router.clone(), head_max, flags);
         let task = connections.spawn(async move {
             if let Err(error) = connection.await {
-                log::debug!(target: "http", "a connection ended: {error}");
+                log::debug!(target: "http", "the connection of {address} ended: {error}");
             }
         });
         places.push_back(Place { task, is_busy, is_behind });
     }
+}
+
+/// Serves one connection.
+async fn attend(
+    socket: TcpStream,
+    tls: Option<TlsServer>,
+    router: Router,
+    head_max: Duration,
+    [busy, is_behind]: [Arc<AtomicBool>; 2],
+) -> io::Result<()> {
+    let address = socket.peer_addr()?;
+    let mut stream = tokio::time::timeout(head_max, shake_hands(socket, tls)).await??;
+    let remote = Remote {
+        address,
+        certified: stream.common_name(),
+        is_busy: busy.clone(),
+        is_known: Arc::default(),
+    };
+    let router = TowerToHyperService::new(router);
+    let requests = AtomicUsize::new(1);
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(remote.clone());
+        let (response, busy) = (router.call(request), busy.clone());
+        let is_known = remote.is_known.clone();
+        let is_last = requests.fetch_add(1, Ordering::Relaxed) >= STRANGER_REQUESTS_MAX;
+        async move {
+            let mut response = response.await?;
+            if is_last && !is_known.load(Ordering::Relaxed) {
+                response
+                    .headers_mut()
+                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
+            }
+            busy.store(false, Ordering::Relaxed);
+            // It is true of this moment.
+            let never = HeaderValue::from_static("no-store");
+            response.headers_mut().insert(header::CACHE_CONTROL, never);
+            Ok::<_, Infallible>(response)
+        }
+    });
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(head_max)
+        .max_buf_size(HEAD_BYTES_MAX)
+        .serve_connection(TokioIo::new(Unread::new(stream.io(), UNREAD_MAX, is_behind)), service);
+    connection.await.map_err(io::Error::other)
+}
+
+async fn shake_hands(socket: TcpStream, tls: Option<TlsServer>) -> io::Result<Stream> {
+    let Some(tls) = tls else { return Ok(Stream::Plain(socket)) };
+    if !begins_handshake(&socket).await? {
+        turn_away(socket, NOT_TLS);
+        return Err(io::Error::other("it does not speak TLS"));
+    }
+    tls.accept(socket).await
 }
 
 /// A connection, in the order of their coming.
@@ -306,6 +364,10 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpStream;
 
+    fn open() -> LatestCredentials {
+        tokio::sync::watch::channel(Arc::default()).1
+    }
+
     /// Runs `client` against a server whose node answers as `node` does.
     fn with_node<F: Future<Output = ()>>(
         mut node: impl FnMut(Ask),
@@ -319,12 +381,17 @@ mod tests {
             let (stop, stopped) = oneshot::channel::<()>();
             let (value_bytes_max, held_bytes_max) = (1 << 10, 1 << 20);
             let catalog = Catalog { value_bytes_max, held_bytes_max, ..Catalog::default() };
-            let serving = serve(listener, asks, catalog, CONNECTIONS_MAX, async {
+            let serving = serve(listener, open(), asks, catalog, CONNECTIONS_MAX, async {
                 let _ = stopped.await;
             });
             let answering = async {
                 while let Some(ask) = asked.recv().await {
-                    node(ask);
+                    match ask {
+                        Ask::Admit(Admit { address, reply, .. }) => {
+                            drop(reply.send(Ok(Caller { address, user: None, is_proven: true })))
+                        }
+                        ask => node(ask),
+                    }
                 }
             };
             let client = async {
@@ -376,7 +443,7 @@ mod tests {
     #[test]
     fn figures_are_passed_on() {
         let node = |ask| match ask {
-            Ask::Health(_) | Ask::Command(_) => {}
+            Ask::Health(_) | Ask::Admit(_) | Ask::Command(_) => {}
             Ask::Status(reply) => drop(reply.send(json!({ "node": 2 }))),
             Ask::Metrics(reply) => drop(reply.send("quorate_up 1\n".to_owned())),
             Ask::Series(reply) => {
@@ -426,8 +493,14 @@ mod tests {
             };
             let router = Router::new().fallback(nothing);
             let head_max = Duration::from_millis(50);
-            let serving =
-                serve_within(listener, router, head_max, CONNECTIONS_MAX, std::future::pending());
+            let serving = serve_within(
+                listener,
+                open(),
+                router,
+                head_max,
+                CONNECTIONS_MAX,
+                std::future::pending(),
+            );
             let response = tokio::select! {
                 response = client => response,
                 () = serving => panic!("it was not told to stop"),

@@ -2,11 +2,10 @@
 
 use futures::FutureExt;
 use std::io::{self, Read, Write};
-use std::net::Shutdown;
+use std::net::{IpAddr, Shutdown};
 use tokio::net::TcpSocket;
 
 pub use std::net::{SocketAddr, TcpStream as LooseStream};
-pub use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 pub use tokio::net::{TcpListener, TcpStream};
 
 /// Connections that wait to be accepted. The usual 128 overflows when a few hundred clients
@@ -73,12 +72,26 @@ impl Acceptor {
 
     /// Tells a stream that there is no room for it, and closes it.
     pub fn turn_away(&self, stream: TcpStream) {
-        let Ok(mut stream) = stream.into_std() else { return };
-        // A client that cannot take even this is told by the closing.
-        let _ = stream.write(self.full);
-        let _ = stream.shutdown(Shutdown::Write);
-        // Closing with something unread would take the answer back.
-        let _ = stream.read(&mut [0; 4096]);
+        turn_away(stream, self.full);
+    }
+}
+
+/// Tells a stream why it is not served, and closes it.
+pub fn turn_away(stream: TcpStream, why: &[u8]) {
+    let Ok(mut stream) = stream.into_std() else { return };
+    // A client that cannot take even this is told by the closing.
+    let _ = stream.write(why);
+    let _ = stream.shutdown(Shutdown::Write);
+    // Closing with something unread would take the answer back.
+    let _ = stream.read(&mut [0; 4096]);
+}
+
+/// A number for what one host may have of `address:port`: an IPv4 address, or the first half of an IPv6 one.
+pub fn network_of(address: &str) -> u128 {
+    match address.parse::<SocketAddr>().map(|address| address.ip().to_canonical()) {
+        Ok(IpAddr::V4(address)) => address.to_bits().into(),
+        Ok(IpAddr::V6(address)) => address.to_bits() | u128::from(u64::MAX),
+        Err(_) => 0,
     }
 }
 

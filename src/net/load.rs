@@ -18,13 +18,14 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::net::TcpStream;
 use std::ops::{ControlFlow, Range};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
+use super::dial::{Channel, Dialler};
 use replies::{NotResp, Replies};
 use requests::{Dice, Requests, Workload};
 use tally::Tally;
@@ -54,6 +55,8 @@ pub enum Until {
 pub struct Load {
     /// The servers as `host:port`; connections are dealt to them in turn.
     pub targets: Vec<String>,
+    /// How they are connected to.
+    pub dialler: Dialler,
     /// Connections.
     pub clients: usize,
     /// Threads that share the connections.
@@ -126,7 +129,7 @@ impl Load {
     /// Asks every target one question, so that a target that is down or still loading is told
     /// apart from a slow one before anything is measured.
     pub fn probe(&self) -> Result<(), LoadError> {
-        self.targets.iter().try_for_each(|target| probe(target))
+        self.targets.iter().try_for_each(|target| probe(target, &self.dialler))
     }
 
     /// Writes every key once.
@@ -174,7 +177,7 @@ impl Load {
         connections.resize_with(self.threads, Vec::new);
         for client in 0..self.clients {
             let target = &self.targets[client % self.targets.len()];
-            connections[client % self.threads].push(connect(target)?);
+            connections[client % self.threads].push(connect(target, &self.dialler)?);
         }
         // Counted from here, so that connecting is not measured.
         let origin = Instant::now() + warmup;
@@ -253,41 +256,30 @@ fn collect(
     total
 }
 
-fn connect(target: &str) -> Result<Connection, LoadError> {
-    let socket = dial(target).and_then(|socket| {
-        socket.set_nonblocking(true)?;
-        Ok(mio::net::TcpStream::from_std(socket))
-    });
-    match socket {
-        Ok(socket) => Ok(Connection::new(target.to_owned(), socket)),
-        Err(error) => Err(LoadError::Unreachable(target.to_owned(), error)),
-    }
+fn connect(target: &str, dialler: &Dialler) -> Result<Connection, LoadError> {
+    let channel = dial(target, dialler)?;
+    channel.socket.set_nonblocking(true).map_err(LoadError::Machine)?;
+    Ok(Connection::new(target.to_owned(), channel.map(mio::net::TcpStream::from_std)))
 }
 
-fn dial(target: &str) -> io::Result<TcpStream> {
-    let mut refused = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-    for address in target.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, PATIENCE) {
-            Ok(socket) => {
-                socket.set_nodelay(true)?;
-                return Ok(socket);
-            }
-            Err(error) => refused = error,
-        }
-    }
-    Err(refused)
+fn dial(target: &str, dialler: &Dialler) -> Result<Channel<TcpStream>, LoadError> {
+    let address = target
+        .rsplit_once(':')
+        .and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)));
+    let address = address.ok_or_else(|| io::Error::other("give HOST:PORT"));
+    let channel = address.and_then(|(host, port)| dialler.log_in(host, port, PATIENCE));
+    channel.map_err(|error| LoadError::Unreachable(target.to_owned(), error))
 }
 
-fn probe(target: &str) -> Result<(), LoadError> {
-    let mut socket =
-        dial(target).map_err(|error| LoadError::Unreachable(target.to_owned(), error))?;
+fn probe(target: &str, dialler: &Dialler) -> Result<(), LoadError> {
+    let mut socket = dial(target, dialler)?;
     let lost = |error: io::Error| match error.kind() {
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => LoadError::Silent(target.to_owned()),
         _ => LoadError::Lost(target.to_owned(), error),
     };
-    socket.set_read_timeout(Some(PATIENCE)).map_err(lost)?;
     // A question about a key, because a server that is not ready may still answer PING.
     socket.write_all(b"*2\r\n$6\r\nEXISTS\r\n$16\r\nkey:000000000000\r\n").map_err(lost)?;
+    socket.flush().map_err(lost)?;
     let mut replies = Replies::default();
     let mut buffer = [0; 1024];
     loop {
@@ -302,7 +294,8 @@ fn probe(target: &str) -> Result<(), LoadError> {
         let scanned = replies
             .scan(&buffer[..read])
             .map_err(|error| LoadError::NotResp(target.to_owned(), error))?;
-        if let Some(error) = replies.take_first_error() {
+        // The user may have a right to the load and none to this question.
+        if let Some(error) = replies.take_first_error().filter(|error| !error.contains("NOPERM")) {
             return Err(LoadError::NotReady(target.to_owned(), error));
         }
         if scanned.replies > 0 {

@@ -3,6 +3,7 @@
 //! Most packets are messages of the cores as they are. Which of the two streams of a link carries
 //! what, [`crate::actors::peer`] says.
 
+use crate::access::lease::UsersNews;
 use crate::batch::{Batch, Replies};
 use crate::cluster::barrier::Hello;
 use crate::cluster::topology::Placement;
@@ -111,6 +112,8 @@ pub enum Packet {
     Pong(u64),
     /// Long work keeps the node from answering.
     Busy,
+    /// Which users the sender has: twice a second, and when they change.
+    Users(Box<UsersNews>),
 }
 
 /// What is passed on for another node.
@@ -357,6 +360,7 @@ impl Packet {
             | Packet::Executed { .. }
             | Packet::Ping { .. }
             | Packet::Pong(_)
+            | Packet::Users(_)
             | Packet::Busy => Ok(()),
         }
     }

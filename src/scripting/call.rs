@@ -1,11 +1,12 @@
 //! A call of a script as an operation, and its answer.
 //!
 //! ```text
-//! arguments: | head | function | text, or nothing | keys .. | arguments .. |
+//! arguments: | head | function | text, or nothing | restrictions | keys .. | arguments .. |
 //!      head: | digest, 20 | kind, 1 | flags, 1 | keys, 4 | time, 8 | seed, 8 |
 //! ```
 
 use super::cache::Program;
+use crate::access::denials::DenialReason;
 use crate::batch::{Args, Batch, Op, OpHead};
 use crate::command::argv::Argv;
 use crate::command::plan::Placing;
@@ -19,7 +20,7 @@ use std::sync::Arc;
 
 const HEAD_BYTES: usize = 42;
 /// Arguments before the keys.
-const PREFIX_ARGS: usize = 3;
+const PREFIX_ARGS: usize = 4;
 
 /// What is called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +79,11 @@ impl ScriptCall {
         op.args.get(2)
     }
 
+    /// The rules of the caller, wherever the call runs. Empty if it may do everything.
+    pub fn restrictions<'a>(op: &Op<'a>) -> &'a [u8] {
+        op.args.get(3)
+    }
+
     /// Keys and arguments.
     pub fn words<'a>(op: &Op<'a>) -> Args<'a> {
         op.args.tail(PREFIX_ARGS)
@@ -110,9 +116,16 @@ impl ScriptCall {
 pub struct CallList {
     ops: Batch,
     texts: Vec<Arc<[u8]>>,
+    /// Those of the user whose calls are appended.
+    restrictions: Arc<[u8]>,
 }
 
 impl CallList {
+    /// Calls that are appended from now on are those of a user with these restrictions.
+    pub fn restrict(&mut self, restrictions: Arc<[u8]>) {
+        self.restrictions = restrictions;
+    }
+
     /// Appends a client's call of `program`. `micros` and `seed` are its time and its chance.
     ///
     /// # Errors
@@ -163,7 +176,10 @@ impl CallList {
             resp3: place.resp3,
             hash,
         };
-        [&call.head(), function, b""].iter().for_each(|arg| self.ops.push_arg(arg));
+        // An ordinary command was checked by its Session.
+        let restrictions =
+            if call.kind == CallKind::Command { &[] } else { &self.restrictions[..] };
+        [&call.head(), function, b"", restrictions].iter().for_each(|arg| self.ops.push_arg(arg));
         self.ops.push(head, words.from(0));
     }
 
@@ -180,7 +196,7 @@ impl CallList {
 
     /// Appends a call to a batch together with its text, for a Bucket that does not know the script.
     pub fn introduce(op: &Op<'_>, text: &[u8], batch: &mut Batch) {
-        let prefix = [op.args.get(0), op.args.get(1), text];
+        let prefix = [op.args.get(0), op.args.get(1), text, ScriptCall::restrictions(op)];
         batch.push(op.head, prefix.into_iter().chain(ScriptCall::words(op).iter()));
     }
 
@@ -236,6 +252,8 @@ pub enum Notice<'a> {
     PublishToShard(&'a [u8], &'a [u8]),
     /// `redis.log`: a level from 0 (debug) to 3 (warning), and a line.
     Log(u8, &'a [u8]),
+    /// For `ACL LOG`: what the script was denied.
+    Denied(DenialReason, &'a [u8]),
 }
 
 impl Notice<'_> {
@@ -244,6 +262,7 @@ impl Notice<'_> {
             Notice::Publish(channel, message) => (0, *channel, *message),
             Notice::PublishToShard(channel, message) => (1, *channel, *message),
             Notice::Log(level, line) => (2, std::slice::from_ref(level), *line),
+            Notice::Denied(reason, object) => (3 + *reason as u8, &[][..], *object),
         };
         out.push(kind);
         for part in [subject, text] {
@@ -268,7 +287,8 @@ impl<'a> Iterator for Notices<'a> {
         Some(match kind {
             0 => Notice::Publish(subject, text),
             1 => Notice::PublishToShard(subject, text),
-            _ => Notice::Log(*subject.first()?, text),
+            2 => Notice::Log(*subject.first()?, text),
+            _ => Notice::Denied(*DenialReason::ALL.get(usize::from(kind - 3))?, text),
         })
     }
 }

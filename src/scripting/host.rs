@@ -2,6 +2,8 @@
 
 use super::call::{CallKind, Notice, ScriptCall};
 use super::{ScriptLimits, Surroundings, Unfinished};
+use crate::access::denials::Denial;
+use crate::access::rights::Rights;
 use crate::batch::flight::KEEP_BYTES_MAX;
 use crate::batch::source::KeySource;
 use crate::command::argv::{Argv, ArgvBuf};
@@ -33,6 +35,8 @@ const LINE_BYTES_MAX: usize = 1 << 10;
 /// The world of one run.
 pub(super) struct ScriptHost<'a> {
     call: &'a ScriptCall,
+    /// None if the caller may do everything.
+    rights: Option<&'a Rights>,
     workspace: &'a mut Workspace,
     place: Placing<'a>,
     limits: ScriptLimits,
@@ -48,7 +52,7 @@ pub(super) struct ScriptHost<'a> {
 
 impl<'a> ScriptHost<'a> {
     pub(super) fn new(
-        call: &'a ScriptCall,
+        (call, rights): (&'a ScriptCall, Option<&'a Rights>),
         workspace: &'a mut Workspace,
         place: Placing<'a>,
         limits: ScriptLimits,
@@ -59,6 +63,7 @@ impl<'a> ScriptHost<'a> {
         let (notices, calls, lines, unfinished) = (Vec::new(), 0, 0, None);
         ScriptHost {
             call,
+            rights,
             workspace,
             place,
             limits,
@@ -107,7 +112,7 @@ impl<'a> ScriptHost<'a> {
     }
 
     /// The row of a command that may be called, or why it may not.
-    fn admit(&self, argv: Argv<'_>, bytes: usize) -> Result<&'static Spec, String> {
+    fn admit(&mut self, argv: Argv<'_>, bytes: usize) -> Result<&'static Spec, String> {
         let spec = spec::find(argv).ok_or("ERR Unknown Redis command called from script")?;
         if !spec.admits(argv.len()) {
             return Err("ERR Wrong number of args calling Redis command from script".into());
@@ -117,6 +122,10 @@ impl<'a> ScriptHost<'a> {
         }
         if spec.flags & NOSCRIPT != 0 || spec.flags & ADMIN != 0 && spec.name != "pfdebug" {
             return Err("ERR This Redis command is not allowed from script".into());
+        }
+        if let Err(denial) = self.check(spec, argv) {
+            self.note(Notice::Denied(denial.reason, &denial.object));
+            return Err(denial.script_error());
         }
         let writes =
             || spec.flags & WRITE != 0 || matches!(spec.name, "publish" | "spublish" | "pfcount");
@@ -134,6 +143,21 @@ impl<'a> ScriptHost<'a> {
             return Err(format!("ERR an argument has {longest} bytes at most"));
         }
         Ok(spec)
+    }
+
+    fn check(&self, spec: &Spec, argv: Argv<'_>) -> Result<(), Denial> {
+        match self.rights {
+            Some(rights) if !rights.surely_allow(spec, argv) => rights.check(spec, argv),
+            _ => Ok(()),
+        }
+    }
+
+    /// Keeps something for a log, unless the run has logged enough.
+    fn note(&mut self, notice: Notice<'_>) {
+        if self.lines < LINES_MAX {
+            self.lines += 1;
+            notice.write(&mut self.notices);
+        }
     }
 
     fn execute(
@@ -186,15 +210,15 @@ impl Host for ScriptHost<'_> {
     }
 
     fn permits(&mut self, words: &[&[u8]]) -> Option<bool> {
-        let names: ArgvBuf = words.iter().take(2).collect();
-        spec::find(names.argv()).map(|_| true)
+        if words.iter().map(|word| word.len()).sum::<usize>() > self.limits.written {
+            return Some(false);
+        }
+        let words: ArgvBuf = words.iter().collect();
+        spec::find(words.argv()).map(|spec| self.check(spec, words.argv()).is_ok())
     }
 
     fn log(&mut self, level: u8, line: &[u8]) {
-        if self.lines < LINES_MAX {
-            self.lines += 1;
-            Notice::Log(level, &line[..line.len().min(LINE_BYTES_MAX)]).write(&mut self.notices);
-        }
+        self.note(Notice::Log(level, &line[..line.len().min(LINE_BYTES_MAX)]));
     }
 
     fn poll(&mut self) -> Result<(), Stop> {

@@ -1,7 +1,10 @@
 """One cluster in memory for all tests of this folder, and clients of it."""
 
+import contextlib
+
 import pytest
 from nodes import running
+from protected import Protected
 
 
 @pytest.fixture(scope="session")
@@ -27,3 +30,10 @@ def client(cluster, node, protocol):
     client.flushall()
     yield client
     client.close()
+
+
+@pytest.fixture
+def protected(tmp_path):
+    """Makes one cluster of the test's own, whose file ends with the given lines. No node runs yet."""
+    with contextlib.ExitStack() as clusters:
+        yield lambda lines: clusters.enter_context(Protected(tmp_path, lines))

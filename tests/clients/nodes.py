@@ -76,6 +76,7 @@ class Cluster:
         self.file = folder / "cluster.yaml"
         self.file.write_text("\n".join(lines) + "\n")
         self.client_ports = client
+        self.peer_ports = peer
         self.http_ports = web
         self.processes = {}
 
@@ -83,9 +84,9 @@ class Cluster:
         """Starts a node, for the first time or again. It is not ready yet."""
         binary = os.environ.get("QUORATE_BINARY")
         assert binary, "QUORATE_BINARY must name the binary to test"
-        args = [binary, "--role", "node", "--id", str(node), "--config", str(self.file)]
+        args = [os.path.abspath(binary), "--role", "node", "--id", str(node)]
         with (self.folder / f"node-{node}.log").open("ab") as log:
-            self.processes[node] = subprocess.Popen(args, stdout=log, stderr=log)
+            self.processes[node] = subprocess.Popen(args, stdout=log, stderr=log, cwd=self.folder)
 
     def kill(self, node):
         """Ends a node as `kill -9` does."""

@@ -17,6 +17,8 @@ use tempfile::TempDir;
 
 #[path = "network.rs"]
 pub mod network;
+#[path = "tunnel.rs"]
+mod tunnel;
 
 use network::{Network, home};
 
@@ -334,17 +336,34 @@ impl Cluster {
         Cluster::start_networked_of(3, REPLICATED)
     }
 
-    /// So many of them, with tables of this class.
+    /// So many of them, with tables of this class. `QUORATE_FAULT_TLS` has them protected.
     pub fn start_networked_of(nodes: u16, class: &'static str) -> Cluster {
+        Cluster::start_behind_network(nodes, class, std::env::var_os("QUORATE_FAULT_TLS").is_some())
+    }
+
+    /// If it `is_protected`, it has mutual TLS on every port, and every command is checked by rules.
+    pub fn start_behind_network(nodes: u16, class: &'static str, is_protected: bool) -> Cluster {
         let mut cluster = Cluster::new(nodes);
         cluster.class = class;
+        let [certs, file] = ["certs", "cluster.yaml"].map(|name| cluster.folder.path().join(name));
+        let mut more = String::new();
+        if is_protected {
+            let made =
+                run(&["certs", &certs.to_string_lossy(), "--config", &file.to_string_lossy()]);
+            assert_eq!(made.0, Some(0), "{made:?}");
+            more += &format!("tls: {{ dir: {certs:?}, client_certificates: true }}\n");
+            more += "users: [{ name: default, rules: nopass ~?* &* +@all }]\n";
+        }
         // Each binds to an address of its own; at the one that the file names listens the network,
         // so that the nodes agree on the file.
         for id in cluster.ids() {
             let text = cluster.yaml(&cluster.name, PARTITIONS);
-            cluster.write(&format!("node-{id}.yaml"), &format!("{text}bind: {}\n", home(id)));
+            cluster.write(&format!("node-{id}.yaml"), &format!("{text}{more}bind: {}\n", home(id)));
         }
-        cluster.network = Some(Network::between(&cluster.ports));
+        cluster.network = Some(Network::between(
+            &cluster.ports,
+            is_protected.then(|| tunnel::Tunnel::new(&certs)),
+        ));
         cluster.start_all();
         cluster
     }

@@ -6,6 +6,7 @@
 //! loses packets, and arrive late when the cut is healed, unless the connection is reset.
 
 use super::Ports;
+use super::tunnel::Tunnel;
 use quorate::net::frame;
 use quorate::net::packet::Packet;
 use std::io::{ErrorKind, Read, Write};
@@ -40,15 +41,18 @@ struct Wires {
     /// Of a hundred packets between nodes, how many are lost.
     loss: AtomicU64,
     ended: AtomicBool,
+    /// Where the nodes speak TLS.
+    tunnel: Option<Tunnel>,
 }
 
 impl Network {
     /// Listens for the nodes at the ports of the file.
-    pub fn between(ports: &[Ports]) -> Network {
+    pub fn between(ports: &[Ports], tunnel: Option<Tunnel>) -> Network {
         let nodes = ports.len() + 1;
         let cut = (0..nodes * nodes).map(|_| AtomicBool::new(false)).collect();
         let [era, loss] = [0, 0].map(AtomicU64::new);
-        let wires = Arc::new(Wires { nodes, cut, era, loss, ended: AtomicBool::new(false) });
+        let wires =
+            Arc::new(Wires { nodes, cut, era, loss, ended: AtomicBool::new(false), tunnel });
         for (id, ports) in (1..).zip(ports) {
             for (port, of_peers) in [(ports.peer, true), (ports.client, false), (ports.http, false)]
             {
@@ -115,7 +119,12 @@ impl Wires {
     }
 
     /// Carries one connection. One that cannot be carried is closed, as if nobody listened.
-    fn connect(self: Arc<Wires>, mut caller: TcpStream, id: u16, port: u16, of_peers: bool) {
+    fn connect(self: Arc<Wires>, caller: TcpStream, id: u16, port: u16, of_peers: bool) {
+        let plain = |stream, has_dialled: bool| match &self.tunnel {
+            Some(tunnel) if of_peers || !has_dialled => tunnel.open(stream, has_dialled),
+            _ => Ok(stream),
+        };
+        let Ok(mut caller) = plain(caller, true) else { return };
         let era = self.era.load(Ordering::SeqCst);
         let prepared = caller.set_nonblocking(false).and_then(|()| caller.set_nodelay(true));
         let limited = prepared.and_then(|()| caller.set_read_timeout(Some(LOOK)));
@@ -137,7 +146,11 @@ impl Wires {
             }
             std::thread::sleep(LOOK);
         }
-        let Ok(mut callee) = TcpStream::connect((home(id).as_str(), port)) else { return };
+        let Ok(mut callee) =
+            TcpStream::connect((home(id).as_str(), port)).and_then(|callee| plain(callee, false))
+        else {
+            return;
+        };
         let prepared = callee
             .set_nodelay(true)
             .and_then(|()| callee.set_read_timeout(Some(LOOK)))

@@ -3,11 +3,12 @@
 //!
 //! `QUORATE_FAULT_SECONDS` says how long each test does so, `QUORATE_FAULT_SEED` where its dice
 //! begin. The schedule is printed; it is the same for the same seed, what meets it is not.
+//! With `QUORATE_FAULT_TLS` set, all of them have TLS on every port and a user with rules.
 
 use crate::appends::judged;
 use crate::checker::assert_linearizable;
 use crate::dice::Dice;
-use crate::harness::{Client, Cluster, PATIENCE, Protocol, StopAtEnd, eventually};
+use crate::harness::{Client, Cluster, PATIENCE, Protocol, REPLICATED, StopAtEnd, eventually};
 use crate::recorder::{Habits, Outcome, Recording, outcome};
 use crate::registers::{record, unknown};
 use redis::Value;
@@ -133,10 +134,18 @@ fn registers_are_strictly_serialisable_whatever_happens() {
 
 #[test]
 fn lists_show_no_cycle_whatever_happens() {
-    let mut cluster = Cluster::start_networked();
+    lists_show_no_cycle(Cluster::start_networked(), 2);
+}
+
+#[test]
+fn lists_show_no_cycle_under_tls_and_rules() {
+    lists_show_no_cycle(Cluster::start_behind_network(3, REPLICATED, true), 17);
+}
+
+fn lists_show_no_cycle(mut cluster: Cluster, of_test: u64) {
     let names = cluster.keys_everywhere("list", 2);
     judged(&mut cluster, &names, |cluster, book| {
-        let mut nemesis = Nemesis::new(2);
+        let mut nemesis = Nemesis::new(of_test);
         while nemesis.goes_on() {
             nemesis.strike(cluster);
         }

@@ -1,6 +1,9 @@
 //! What a Bucket is told and asked, and where the outcome of what it executes goes.
 
 use super::Report;
+use crate::access::denials::DenialLog;
+use crate::access::lease::UsersTerm;
+use crate::access::users::Users;
 use crate::actors::book::Book;
 use crate::actors::local::Feed;
 use crate::actors::log::Link;
@@ -12,6 +15,7 @@ use crate::cluster::barrier::{Hello, Standing};
 use crate::command::Redis;
 use crate::command::facts::Facts;
 use crate::command::node_query::{NodeAnswer, Question};
+use crate::config::Encryption;
 use crate::consensus;
 use crate::ids::{Incarnation, NodeId, Now, PartitionId};
 use crate::net::http::Command;
@@ -215,9 +219,29 @@ pub struct HandOver;
 pub struct Connect {
     /// Its socket, on no arbiter yet.
     pub stream: LooseStream,
+    /// What its port speaks.
+    pub encryption: Encryption,
     /// Its id, unique on the node.
     pub client: u64,
 }
+
+/// Obey these users, which count for so long. Without any, only answer: all earlier ones are obeyed then.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Obey(pub Option<(Arc<Users>, UsersTerm)>);
+
+/// Tell what clients were denied.
+#[derive(Message)]
+#[rtype(result = "DenialLog")]
+pub struct ShowDenials {
+    /// And forget it.
+    pub forgets: bool,
+}
+
+/// A request has come over HTTP.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Identify(pub crate::net::http::Admit);
 
 /// A client gives a command over HTTP.
 #[derive(Message)]

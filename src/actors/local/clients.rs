@@ -1,11 +1,12 @@
 //! The register of an arbiter's clients: what each shows of itself, and when its Session is to end.
 
-use super::{Alarm, Local, Outlet};
+use super::{Alarm, Local, Login, Outlet};
 use crate::actors::bucket;
 use crate::actors::submission::Slot;
 use crate::command::client::{Client, ClientInfo};
 use crate::command::node_query::Selection;
 use crate::ids::Millis;
+use crate::pubsub::Subscriptions;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
@@ -25,6 +26,10 @@ pub(super) struct Clients {
 pub struct Entry {
     /// What the client shows of itself.
     pub info: RefCell<ClientInfo>,
+    /// Who it is.
+    pub login: Login,
+    /// What it subscribes to.
+    pub topics: RefCell<Subscriptions>,
     /// Since when it has left replies unread.
     pub unread_since: Cell<Option<Millis>>,
     /// Whether its Session waits for it, rather than it for its replies.
@@ -119,6 +124,8 @@ impl Local {
     pub fn enter(self: &Rc<Local>, client: &Client) -> Place {
         let entry = Rc::new(Entry {
             info: RefCell::new(client.info()),
+            login: Login::default(),
+            topics: RefCell::default(),
             unread_since: Cell::new(None),
             is_awaited: Cell::new(false),
             signal: Signal::default(),
@@ -204,6 +211,7 @@ impl Signal {
 impl Drop for Place {
     fn drop(&mut self) {
         self.local.clients.entries.borrow_mut().remove(&self.client);
+        self.local.logins.strangers.borrow_mut().remove(&self.client);
         self.local.monitors.forget(self.client);
         self.local.setup.connected.fetch_sub(1, Ordering::Relaxed);
     }

@@ -10,7 +10,7 @@
 use super::{Entry, Local};
 use crate::command::reply::Reply;
 use crate::ids::Millis;
-use crate::net::listen::OwnedWriteHalf;
+use crate::net::stream::Writer;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -25,7 +25,7 @@ const PIECE_BYTES: usize = 16 << 10;
 /// A connection's replies on their way.
 #[derive(Debug)]
 pub struct Outlet {
-    stream: OwnedWriteHalf,
+    stream: Writer,
     entry: Rc<Entry>,
     local: Rc<Local>,
     pieces: RefCell<VecDeque<Vec<u8>>>,
@@ -91,7 +91,7 @@ impl UnreadLimit {
 
 impl Outlet {
     /// That of a client that has just connected.
-    pub fn new(stream: OwnedWriteHalf, entry: Rc<Entry>, local: Rc<Local>) -> Outlet {
+    pub fn new(stream: Writer, entry: Rc<Entry>, local: Rc<Local>) -> Outlet {
         Outlet {
             stream,
             entry,
@@ -285,7 +285,7 @@ impl Outlet {
     /// socket that failed is shown to who sends next.
     pub fn poll(&self, context: &mut Context<'_>) -> Poll<()> {
         while self.unsent.get() > 0 {
-            let written = match self.stream.as_ref().poll_write_ready(context) {
+            let written = match self.stream.poll_ready(context) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Err(error)) => Err(error),
                 Poll::Ready(Ok(())) => self.write_some(),

@@ -1,8 +1,8 @@
 //! How a node starts: its ports, its disk, the cores of its Buckets, its actors, what each of these is
 //! told of the others; and at last its doors.
 
-use super::doors::{Door, HTTP_QUEUE, accept_clients, open_all, serve_web};
-use super::{Arbiters, Birth, Node};
+use super::doors::{Door, HTTP_QUEUE, Ports, accept_clients, open_all, serve_web};
+use super::{Arbiters, Birth, Node, Protection};
 use crate::actors::archive::{self, Archive};
 use crate::actors::book::Book;
 use crate::actors::bucket::{self, Bucket};
@@ -10,10 +10,11 @@ use crate::actors::coordinator::{self, Coordinator, Kept, Makers, Replicas};
 use crate::actors::local::Setup;
 use crate::actors::lock_manager::{self, LockManager};
 use crate::actors::log::{self as disk, Log, Stop};
-use crate::actors::metrics::{self, Metrics};
+use crate::actors::metrics::{self, Metrics, Refused};
 use crate::actors::peer::{self, Peer};
 use crate::actors::recovery::{self, Found, is_logged};
 use crate::actors::runner::{Runner, RunnerLink};
+use crate::actors::users::{self, UserStore};
 use crate::batch::machine::Quorum;
 use crate::cluster::barrier::{Barrier, Hello, PROTOCOL_VERSION};
 use crate::cluster::link::Link;
@@ -24,7 +25,7 @@ use crate::config::{Class, Config, Conflict, Durability, Limits, Table};
 use crate::error::{Error, Result};
 use crate::ids::{Incarnation, LastSeen, NodeId, PartitionId, TABLES};
 use crate::metrics::LogCounts;
-use crate::net::listen::TcpListener;
+use crate::net::credentials::LatestCredentials;
 use crate::partition::bucket as core;
 use crate::scripting::{Evaluator, ScriptLimits};
 use crate::storage::Directory;
@@ -92,6 +93,7 @@ pub async fn start(
     id: NodeId,
     arbiters: Arbiters,
     birth: Birth,
+    Protection { declared, credentials }: Protection,
 ) -> Result<Node> {
     let Some(own) = config.node(id).cloned() else {
         let known: Vec<String> = config.nodes().iter().map(|node| node.id.to_string()).collect();
@@ -99,7 +101,9 @@ pub async fn start(
         return Err(Error::Config(format!("there is no node {id}; the file has nodes {known}")));
     };
     let (doors, mut past) = open_doors_and_disk(&config, &own, birth).await?;
-    let plan = Plan { setup: setup(&config, birth, &arbiters), config, own, id, arbiters, birth };
+    let users = UserStore::open(config.clone(), id, declared, birth.clock, arbiters.for_files())?;
+    let setup = setup(&config, birth, &arbiters, &users, credentials.clone());
+    let plan = Plan { setup, config, own, id, arbiters, birth };
 
     let topology = Arc::new(Topology::new(past.placement.clone()));
     let cores = plan.place(&mut past, &topology)?;
@@ -118,10 +122,11 @@ pub async fn start(
         actors.peers.clone(),
         actors.coordinator.clone(),
         actors.locks.clone(),
+        users.start(),
         actors.disk.as_ref().map(|(_, archive)| archive.clone()),
     );
     let connected = plan.setup.connected.clone();
-    let refused = Arc::new(AtomicUsize::new(0));
+    let refused = Arc::new(Refused::default());
     let metrics = Metrics::new(
         plan.config.clone(),
         plan.own.clone(),
@@ -135,13 +140,19 @@ pub async fn start(
     plan.wire(&actors, &book);
     let metrics = metrics.start();
 
-    let [clients, peers, web] = doors;
+    let Ports { clients, peers, http: web } = doors;
     let limit = plan.setup.clients_max.clone();
-    let door = Door { connected: connected.clone(), refused, limit };
+    let door = Door { connected: connected.clone(), refused: refused.clone(), limit };
     let (ask, asks) = mpsc::channel(HTTP_QUEUE);
     let clients = actix_rt::spawn(accept_clients(clients, book.clone(), door));
-    actix_rt::spawn(peer::accept(peers, book.clone()));
-    actix_rt::spawn(serve_web(web, ask, plan.config.clone()));
+    actix_rt::spawn(peer::accept(
+        peers,
+        book.clone(),
+        plan.config.clone(),
+        credentials.clone(),
+        refused,
+    ));
+    actix_rt::spawn(serve_web(web, ask, plan.config.clone(), plan.own.host.clone(), credentials));
     actix_rt::spawn(metrics::answer(asks, metrics, book.clone()));
     let log = actors.disk.map(|(log, _)| log);
     Ok(Node { book, connected, clients, log, formed: Some(formed) })
@@ -153,7 +164,7 @@ async fn open_doors_and_disk(
     config: &Config,
     own: &crate::config::Node,
     birth: Birth,
-) -> Result<([TcpListener; 3], Past)> {
+) -> Result<(Ports, Past)> {
     let mut doors = open_all(config, own).await?;
     let (boot, clock) = ((birth.boot)(), (birth.clock)().wall);
     let mut partitions = (0..config.groups()).map(PartitionId);
@@ -197,7 +208,13 @@ async fn open_once_there_is_room(
 }
 
 /// What the node's arbiters are given. The Runner starts here, for it needs no other actor.
-fn setup(config: &Config, birth: Birth, arbiters: &Arbiters) -> Setup {
+fn setup(
+    config: &Config,
+    birth: Birth,
+    arbiters: &Arbiters,
+    users: &UserStore,
+    credentials: LatestCredentials,
+) -> Setup {
     let atlas = Atlas::new(Ring::new(config.partitions()), |table| config.class_of_table(table))
         .with_eventual(config.classes().len(), |table| config.asked_for(table));
     let hasher = KeyHasher::new(config.hash_seed());
@@ -218,6 +235,9 @@ fn setup(config: &Config, birth: Birth, arbiters: &Arbiters) -> Setup {
         catalog: config.catalog(),
         scripts,
         runner: RunnerLink { address, running },
+        users: users.users(),
+        credentials,
+        is_protected: config.security.is_on(),
         limits: config.limits,
         clock: birth.clock,
         begun: (birth.clock)(),
@@ -422,7 +442,11 @@ impl Plan {
         let suspect_after = config.replication.election_timeout.as_millis() as u64;
         let others = config.nodes().iter().filter(|node| node.id != self.id);
         let start = |node: &crate::config::Node| {
-            let address = peer::Address { host: node.host.clone(), port: node.peer };
+            let address = peer::Address {
+                host: node.host.clone(),
+                port: node.peer,
+                credentials: self.setup.credentials.clone(),
+            };
             let seen = seen.get(&node.id).copied().unwrap_or_default();
             let hello = Hello { seen, ..hello.clone() };
             let link = Link::new(hello, node.id, suspect_after).remembering(last_life);
@@ -471,6 +495,7 @@ impl Plan {
             };
             bucket.do_send(bucket::Wire(book.clone(), log.map(link)));
         }
+        book.users.do_send(users::Wire(book.clone()));
         locks.do_send(lock_manager::Wire(book.clone()));
         peers.values().for_each(|peer| peer.do_send(peer::Wire(book.clone(), log.cloned())));
         coordinator.do_send(coordinator::Wire(book.clone(), log.cloned()));

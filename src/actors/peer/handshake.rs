@@ -1,23 +1,30 @@
 //! Introductions, on both sides: dialling a node and saying who this one is, and receiving who dials.
 //!
-//! A dialler is a stranger until it has introduced itself in time as a node of the cluster; there are
-//! [`STRANGERS_MAX`] of them at a time. What becomes of an introduction the link decides.
+//! A dialler is a stranger until it has shown its credentials and introduced itself in time; there are
+//! [`STRANGERS_MAX`] more of them than nodes. What becomes of an introduction the link decides.
 
 use super::{Address, Introduced, Peer};
 use crate::actors::book::Book;
+use crate::actors::metrics::Refused;
+use crate::actors::node::STRANGERS_MAX;
 use crate::cluster::barrier::Hello;
 use crate::cluster::link::{Complaints, DialFailure, Greeting};
+use crate::config::Config;
+use crate::ids::NodeId;
+use crate::net::credentials::{Credentials, LatestCredentials};
 use crate::net::frame;
-use crate::net::listen::{Acceptor, TcpListener, TcpStream, dial};
+use crate::net::listen::{Acceptor, TcpListener, TcpStream, dial, network_of};
 use crate::net::packet::Packet;
+use crate::net::stream::Stream;
 use actix::{Context, Handler};
 use std::collections::VecDeque;
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -26,9 +33,6 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(2);
 
 /// Bytes of an introduction at most: a node that dials is a stranger until then.
 pub(super) const HELLO_BYTES_MAX: usize = 64 << 10;
-
-/// Streams of strangers at a time: the oldest gives way.
-const STRANGERS_MAX: usize = 64;
 
 /// A number that a stranger cannot foresee.
 pub(super) fn nonce() -> u64 {
@@ -39,17 +43,20 @@ pub(super) fn nonce() -> u64 {
 /// Dials a node and introduces this one. How long that may take the link decides.
 pub(super) async fn introduce(
     address: Address,
+    node: NodeId,
     hello: Hello,
-) -> Result<(TcpStream, Hello, Vec<u8>), DialFailure> {
+) -> Result<(Stream, Hello, Vec<u8>), DialFailure> {
     let failed = |error: io::Error| match error.kind() {
         io::ErrorKind::ConnectionRefused => DialFailure::NobodyListens,
         io::ErrorKind::InvalidData => {
-            let Address { host, port } = &address;
+            let Address { host, port, .. } = &address;
             DialFailure::Garbled(format!("{host}:{port}"), error.to_string())
         }
         _ => DialFailure::Unreachable(error.to_string()),
     };
-    let mut stream = dial(&address.host, address.port).await.map_err(failed)?;
+    let socket = dial(&address.host, address.port).await.map_err(failed)?;
+    let credentials = address.credentials.borrow().clone();
+    let mut stream = credentials.dial_node(socket, &address.host, node).await.map_err(failed)?;
     greet(&mut stream, &Packet::Hello(hello)).await.map_err(failed)?;
     match listen_to(&mut stream).await.map_err(failed)? {
         (Packet::Hello(hello), rest) => Ok((stream, hello, rest)),
@@ -62,22 +69,23 @@ fn garbled(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
-async fn greet(stream: &mut TcpStream, packet: &Packet) -> io::Result<()> {
+async fn greet(stream: &mut Stream, packet: &Packet) -> io::Result<()> {
     let mut out = Vec::new();
     frame::push(packet, &mut out).map_err(|error| io::Error::other(error.to_string()))?;
-    tokio::io::AsyncWriteExt::write_all(stream, &out).await
+    stream.io().write_all(&out).await?;
+    stream.io().flush().await
 }
 
 /// Reads the first packet of a stream.
-async fn listen_to(stream: &mut TcpStream) -> io::Result<(Packet, Vec<u8>)> {
+async fn listen_to(stream: &mut Stream) -> io::Result<(Packet, Vec<u8>)> {
     let mut buffer = Vec::new();
     let mut packets = Vec::new();
     loop {
-        if stream.read_buf(&mut buffer).await? == 0 {
+        if stream.io().read_buf(&mut buffer).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if frame::missing(&buffer) > HELLO_BYTES_MAX {
-            return Err(garbled("its introduction is too long"));
+            return Err(garbled("its introduction is too long: do `tls` and `secret` differ?"));
         }
         // One frame at a time: what follows the introduction is not for here.
         let whole = frame::first(&mut buffer).map_err(|error| garbled(&error.to_string()))?;
@@ -90,12 +98,18 @@ async fn listen_to(stream: &mut TcpStream) -> io::Result<(Packet, Vec<u8>)> {
 
 /// Takes the streams that others dial. A dialler is a stranger until it has introduced itself in time
 /// as a node of the cluster, and even then it has to be proven: see [`crate::cluster::link`].
-pub async fn accept(listener: TcpListener, book: Arc<Book>) {
+pub async fn accept(
+    listener: TcpListener,
+    book: Arc<Book>,
+    config: Arc<Config>,
+    credentials: LatestCredentials,
+    refused: Arc<Refused>,
+) {
     let epoch = Instant::now();
     let mut listener = Acceptor::new(listener, b"");
     let mut complaints = Complaints::default();
     let mut strangers: JoinSet<Result<(), String>> = JoinSet::new();
-    let mut order: VecDeque<AbortHandle> = VecDeque::new();
+    let mut order: VecDeque<(u128, AbortHandle)> = VecDeque::new();
     let mut complain = |why: String| {
         if let Some(line) = complaints.note(why, epoch.elapsed().as_millis() as u64) {
             log::warn!(target: "peer", "{line}");
@@ -104,6 +118,7 @@ pub async fn accept(listener: TcpListener, book: Arc<Book>) {
     loop {
         let accepted = tokio::select! {
             Some(met) = strangers.join_next() => {
+                refused.strangers.fetch_add(usize::from(!matches!(met, Ok(Ok(())))), Ordering::Relaxed);
                 if let Ok(Err(why)) = met {
                     complain(why);
                 }
@@ -123,48 +138,64 @@ pub async fn accept(listener: TcpListener, book: Arc<Book>) {
                 continue;
             }
         };
-        order.retain(|stranger| !stranger.is_finished());
-        if order.len() >= STRANGERS_MAX
-            && let Some(oldest) = order.pop_front()
+        order.retain(|(_, stranger)| !stranger.is_finished());
+        let crowd =
+            |at: &usize| order.iter().filter(|(network, _)| *network == order[*at].0).count();
+        // The oldest one of the host that has most gives way.
+        if order.len() >= STRANGERS_MAX + book.peers.len()
+            && let Some(place) = (0..order.len()).rev().max_by_key(crowd)
+            && let Some((_, oldest)) = order.remove(place)
         {
             oldest.abort();
         }
-        let received = receive(stream, from.to_string(), book.clone());
-        order.push_back(strangers.spawn_local(received));
+        let (from, credentials) = (from.to_string(), credentials.borrow().clone());
+        let (network, book, config) = (network_of(&from), book.clone(), config.clone());
+        let received = async move {
+            let received =
+                timeout(HANDSHAKE_MAX, receive(stream, &from, &book, &config, &credentials)).await;
+            let received =
+                received.unwrap_or_else(|_| Err(garbled("it does not introduce itself in time")));
+            received.map_err(|why| format!("refused {from}: {why}"))
+        };
+        order.push_back((network, strangers.spawn_local(received)));
     }
 }
 
 /// Receives a stream that was dialled: a node introduces itself, anything else is shown out.
-async fn receive(mut stream: TcpStream, from: String, book: Arc<Book>) -> Result<(), String> {
-    let refused = |why: &str| Err(format!("refused {from}: {why}"));
-    match timeout(HANDSHAKE_MAX, listen_to(&mut stream)).await {
-        Ok(Ok((Packet::Hello(hello), rest))) => match book.peers.get(&hello.node) {
-            Some(peer) => {
-                peer.do_send(Introduced { hello, from, stream, rest });
-                Ok(())
-            }
-            None => {
-                turn_out(stream).await;
-                refused(&format!(
-                    "node {} is not in the cluster file of node {}",
-                    hello.node, book.node
-                ))
-            }
-        },
-        Ok(Ok(_)) => refused("it does not introduce itself"),
-        Ok(Err(error)) => refused(&error.to_string()),
-        Err(_) => refused("it does not introduce itself in time"),
-    }
+async fn receive(
+    socket: TcpStream,
+    from: &str,
+    book: &Book,
+    config: &Config,
+    credentials: &Credentials,
+) -> io::Result<()> {
+    let mut stream = credentials.accept_node(socket, book.node).await?;
+    let (Packet::Hello(hello), rest) = listen_to(&mut stream).await? else {
+        return Err(garbled("it does not introduce itself"));
+    };
+    let why = match book.peers.get(&hello.node).zip(config.node(hello.node)) {
+        None => format!("node {} is not in the cluster file of node {}", hello.node, book.node),
+        // The same authority may sign the certificates of clients.
+        Some((_, node)) if credentials.peers.is_some() && !stream.is_certified_for(&node.host) => {
+            format!("its certificate is not for {}, the host of node {}", node.host, node.id)
+        }
+        Some((peer, _)) => {
+            peer.do_send(Introduced { hello, from: from.to_owned(), stream, rest });
+            return Ok(());
+        }
+    };
+    turn_out(stream).await;
+    Err(garbled(&why))
 }
 
 /// Tells a stranger that it is refused, and nothing else.
-async fn turn_out(mut stream: TcpStream) {
+async fn turn_out(mut stream: Stream) {
     // It may have gone already.
     let _ = timeout(HANDSHAKE_MAX, greet(&mut stream, &Packet::Refused)).await;
 }
 
 /// Tells a node that it has been started again since, or was before and does not know it.
-async fn tell(mut stream: TcpStream, own: Hello) {
+async fn tell(mut stream: Stream, own: Hello) {
     let _ = timeout(HANDSHAKE_MAX, greet(&mut stream, &Packet::Hello(own))).await;
 }
 
@@ -176,9 +207,6 @@ impl Handler<Introduced> for Peer {
         let (id, now) = (self.next_stream + 1, self.now_ms());
         match self.link.introduced(id, hello, &from, now, &mut self.effects) {
             Greeting::Keep(own) => {
-                if let Err(error) = stream.set_nodelay(true) {
-                    log::debug!(target: "peer", "node {}: {error}", self.other);
-                }
                 self.open(stream, rest, ctx);
                 self.queue_on(id, &Packet::Hello(own), ctx);
             }

@@ -9,6 +9,7 @@ use crate::actors::archive;
 use crate::actors::book::Book;
 use crate::actors::bucket::{self, Failure, MailHeard};
 use crate::actors::coordinator;
+use crate::actors::users;
 use crate::cluster::link::{StreamId, Word};
 use crate::command::Redis;
 use crate::ids::PartitionId;
@@ -128,6 +129,7 @@ impl Peer {
                 Some(peer) => peer.do_send(Convey(relayed.into())),
                 None => self.close(stream, "it wants this node told by itself", ctx),
             },
+            Packet::Users(news) => book.users.do_send(users::Heard(self.other, *news)),
             Packet::Ready => {
                 if let Some(life) = self.link.life() {
                     book.coordinator.do_send(coordinator::NodeReady(self.other, life));

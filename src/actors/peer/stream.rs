@@ -14,8 +14,8 @@ use crate::ids::PartitionId;
 use crate::net::frame::{
     self, FRAME_BYTES_MAX, FrameError, Incoming, Outgoing, PIECE_BYTES, PIECES_BYTES_MAX,
 };
-use crate::net::listen::OwnedReadHalf;
 use crate::net::packet::Packet;
+use crate::net::stream::Reader;
 use actix::Addr;
 use std::io;
 use std::rc::Rc;
@@ -146,7 +146,7 @@ fn is_long(messages: &[(PartitionId, serde_bytes::ByteBuf)]) -> bool {
 /// Reads a stream to its end and passes its packets on, one message a read. Waiting for the Peer
 /// to take them pushes back on the sender.
 pub(super) async fn read(
-    mut reader: OwnedReadHalf,
+    mut reader: Reader,
     mut buffer: Vec<u8>,
     stream: StreamId,
     opened: oneshot::Receiver<()>,
@@ -181,7 +181,7 @@ pub(super) async fn read(
 /// Passes on the words of the handshake until the link stands. What comes after them is not read
 /// before that, and only a node of the cluster is listened to for longer than a word.
 async fn shake_hands(
-    reader: &mut OwnedReadHalf,
+    reader: &mut Reader,
     buffer: &mut Vec<u8>,
     stream: StreamId,
     mut opened: oneshot::Receiver<()>,

@@ -70,6 +70,7 @@ impl Session {
         call.name(self.local.name_waiter(&self.entry.alarm, self.state.client.id));
         let reply = self.wait_for_turn(&mut call, Wait { late, ..Wait::default() }).await;
         self.entry.alarm.unset();
+        self.entry.login.ongoing.take();
         self.mark_blocked(false);
         self.leave_queues(&mut call);
         self.out.extend_from_slice(&reply?);
@@ -196,6 +197,13 @@ impl Session {
         &mut self,
         call: &mut BlockedCall,
     ) -> io::Result<(Vec<u8>, Option<PartitionId>)> {
+        // The node may have stood still while its user was removed.
+        if !self.local.are_users_confirmed() {
+            self.local.await_users().await;
+            if self.entry.signal.is_killed() {
+                return Err(super::killed());
+            }
+        }
         let local = self.local.clone();
         let mut reply = Vec::new();
         let mut left = None;

@@ -3,7 +3,9 @@
 //! It is executed as a client's own would be. So a pause holds it back, monitors see it, and it is counted.
 
 use super::ask::{send, settled};
+use super::guard::{NO_LOGIN, UNCONFIRMED, needs_majority};
 use super::{place, said, waiting};
+use crate::access::user::{DEFAULT, User};
 use crate::actors::local::Local;
 use crate::batch::Batch;
 use crate::command;
@@ -11,11 +13,12 @@ use crate::command::argv::{Argv, ArgvBuf};
 use crate::command::client::Client;
 use crate::command::plan::{self, Plan};
 use crate::command::reply::Reply;
-use crate::command::spec::{Spec, WRITE};
+use crate::command::spec::{self, Spec, WRITE};
 use crate::ids::PartitionId;
-use crate::net::http::Command;
+use crate::net::http::{Admit, Caller, Command, Proof};
 use std::future::poll_fn;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 use tokio::sync::oneshot;
@@ -24,6 +27,85 @@ use tokio::time::Instant;
 const STOPPING: &str = "CLUSTERDOWN the node is stopping";
 const UNKNOWN: &str =
     "UNKNOWN the node is stopping with the write under way: it may have been applied";
+
+/// Says whether a request may go on, and as which user.
+pub async fn admit(admit: Admit, local: Rc<Local>) {
+    let Admit { address, proof, is_for_keys, mut reply } = admit;
+    let client = Client::new(0, address.to_string(), String::new(), local.setup.steady());
+    let is_certified = matches!(proof, Proof::Certificate(_));
+    let caller = |user: Option<Arc<User>>| Caller {
+        address,
+        is_proven: is_certified || user.as_ref().is_none_or(|user| !user.takes_any_password()),
+        user: user.map(|user| user.name().clone()),
+    };
+    tokio::select! {
+        biased;
+        found = identify(proof, is_for_keys, client, &local) => drop(reply.send(found.map(caller))),
+        () = reply.closed() => {}
+    }
+}
+
+async fn identify(
+    proof: Proof,
+    is_for_keys: bool,
+    mut client: Client,
+    local: &Local,
+) -> Result<Option<Arc<User>>, String> {
+    local.await_users().await;
+    let (users, token) = (local.users(), local.setup.credentials.borrow().token);
+    let is_open = !local.setup.is_protected && users.are_open();
+    let user = match proof {
+        Proof::Certificate(name)
+            if !is_for_keys && users.get(name.as_bytes()).is_none_or(|user| user.is_on()) =>
+        {
+            return Ok(None);
+        }
+        Proof::Certificate(name) => match users.get(name.as_bytes()) {
+            Some(user) => user.is_on().then(|| user.clone()),
+            None => users.authenticate(DEFAULT, None).cloned(),
+        },
+        Proof::None | Proof::Token(_) if is_open => users.get(DEFAULT).cloned(),
+        // It is meant for a proxy in front of the node.
+        Proof::Password(name, _) if is_open && users.get(&name).is_none() => {
+            users.get(DEFAULT).cloned()
+        }
+        Proof::Password(name, password) => {
+            let user = local.authenticate(&client, &name, password).await?;
+            // A user without a password has proven nothing, where a token or certificates are to protect.
+            Some(user).filter(|user| !user.takes_any_password() || !local.setup.is_protected)
+        }
+        Proof::Token(shown) => {
+            if local
+                .attempt(&client, b"", || token.filter(|token| *token == shown))
+                .await?
+                .is_some()
+            {
+                return Ok(None);
+            }
+            local.refuse_login(format!("a wrong token over HTTP from {}", client.address));
+            None
+        }
+        Proof::None => None,
+    };
+    let user =
+        user.ok_or("NOAUTH show the token, a user's password, or a certificate that names a user")?;
+    client.user = Some(user.name().clone());
+    if !is_for_keys {
+        check(ArgvBuf::from_iter(["info"]).argv(), &client, local)?;
+    }
+    Ok(Some(user))
+}
+
+/// Checks a command against the rules of the client's user, if it has one.
+fn check(argv: Argv<'_>, client: &Client, local: &Local) -> Result<(), String> {
+    let Some(name) = &client.user else { return Ok(()) };
+    let users = local.users();
+    let (user, spec) = users.get(name).zip(spec::find(argv)).ok_or(NO_LOGIN)?;
+    user.rights().check(spec, argv).map_err(|denial| {
+        local.deny(denial.clone(), "toplevel", client);
+        denial.error()
+    })
+}
 
 /// Executes a command, and gives its reply.
 pub async fn run(command: Command, local: Rc<Local>) {
@@ -37,14 +119,26 @@ pub async fn run(command: Command, local: Rc<Local>) {
 async fn carry_out(command: Command, local: Rc<Local>) {
     let Command { client, table, words, mut reply } = command;
     let now = local.setup.steady();
-    let client = Client { table, ..Client::new(0, client.to_string(), String::new(), now) };
+    let client = Client {
+        table,
+        user: client.user,
+        ..Client::new(0, client.address.to_string(), String::new(), now)
+    };
     let words: ArgvBuf = words.into_iter().collect();
     let mut out = Vec::new();
     if let Some(spec) = command::resolve(words.argv(), &mut Reply::new(&mut out, false)) {
         if !wait_for_pause(spec, &local, &mut reply).await {
             return;
         }
-        match begin(spec, words.argv(), &client, &local) {
+        // It does not wait for a majority: later users may not have accepted its password.
+        let allowed = match client.user.is_some()
+            && local.await_users().await
+            && needs_majority(spec, table, &local)
+        {
+            true => Err(UNCONFIRMED.to_owned()),
+            false => check(words.argv(), &client, &local),
+        };
+        match allowed.and_then(|()| begin(spec, words.argv(), &client, &local)) {
             Ok((partition, batch)) => {
                 let said = said(words.argv());
                 // It may be long, and the batch has it too.

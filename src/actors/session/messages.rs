@@ -46,14 +46,14 @@ pub(super) fn publish(
 /// The client subscribes to nothing any more, and keeps no copies. Many topics are left for
 /// [`leave_topics`].
 pub(super) fn forget_topics(state: &mut State, local: &Rc<Local>) {
-    let (client, mut topics) = (state.client.id, state.topics.clear());
+    let (client, mut topics) = (state.client.id, state.entry.topics.borrow_mut().clear());
     topics.by_ref().take(TOPICS_AT_ONCE).for_each(|(kind, name)| {
         local.unsubscribe(kind, &name, client);
     });
     if topics.len() > 0 {
         actix_rt::spawn(leave_topics(topics.collect(), client, local.clone()));
     }
-    state.client.topics = state.topics.counts();
+    state.client.topics = state.entry.topics.borrow().counts();
     local.untrack(client);
     state.client.tracking = TrackingMode::default();
 }
@@ -69,7 +69,7 @@ async fn leave_topics(topics: Vec<(TopicKind, Box<[u8]>)>, client: u64, local: R
 impl Session {
     /// Subscribes to nothing any more. Messages that were published before leave before what is answered next.
     pub(super) async fn leave_topics(&mut self) {
-        let topics: Vec<_> = self.state.topics.clear().collect();
+        let topics: Vec<_> = self.entry.topics.borrow_mut().clear().collect();
         leave_topics(topics, self.state.client.id, self.local.clone()).await;
         self.count_topics();
         self.outlet.send_messages();
@@ -103,7 +103,7 @@ impl Session {
             }
             PubSubCall::Subscribe(kind) => {
                 let patterns = self.local.with_exchange(|all| all.patterns_cost());
-                if let Err(error) = self.state.topics.admit(kind, argv.from(1), patterns) {
+                if let Err(error) = self.entry.topics.borrow().admit(kind, argv.from(1), patterns) {
                     reply.error(&error);
                     return Ok(());
                 }
@@ -111,16 +111,19 @@ impl Session {
                 self.outlet.subscribe(true);
                 for first in (1..argv.len()).step_by(TOPICS_AT_ONCE) {
                     for name in argv.from(first).take(TOPICS_AT_ONCE) {
-                        if self.state.topics.add(kind, name) {
+                        if self.entry.topics.borrow_mut().add(kind, name) {
                             let client = self.state.client.id;
                             self.local.subscribe(kind, name, client, &self.outlet);
                         }
-                        let left = self.state.topics.counts().told(kind);
+                        let left = self.entry.topics.borrow().counts().told(kind);
                         pubsub::confirm(call, Some(name), left, &mut reply);
                     }
                     self.count_topics();
                     // Whoever publishes after the confirmation is to reach the client.
                     self.hear(self.local.next_announcement()).await?;
+                }
+                if self.entry.login.has_changed.get() {
+                    self.entry.review();
                 }
                 self.outlet.release_messages();
             }
@@ -129,19 +132,20 @@ impl Session {
                 // What was published before leaves before.
                 self.outlet.send_messages();
                 let named: Vec<Box<[u8]>> = argv.from(1).map(Box::from).collect();
-                let names = if named.is_empty() { self.state.topics.names(kind) } else { named };
+                let names =
+                    if named.is_empty() { self.entry.topics.borrow().names(kind) } else { named };
                 for (place, name) in names.iter().enumerate() {
                     if place > 0 && place.is_multiple_of(TOPICS_AT_ONCE) {
                         yield_now().await;
                     }
-                    if self.state.topics.remove(kind, name) {
+                    if self.entry.topics.borrow_mut().remove(kind, name) {
                         self.local.unsubscribe(kind, name, self.state.client.id);
                     }
-                    let left = self.state.topics.counts().told(kind);
+                    let left = self.entry.topics.borrow().counts().told(kind);
                     pubsub::confirm(call, Some(name), left, &mut reply);
                 }
                 if names.is_empty() {
-                    let left = self.state.topics.counts().told(kind);
+                    let left = self.entry.topics.borrow().counts().told(kind);
                     pubsub::confirm(call, None, left, &mut reply);
                 }
                 // What came meanwhile leaves before the client hears that nothing comes.
@@ -234,7 +238,7 @@ impl Session {
 
     /// Shows how many topics there are now.
     fn count_topics(&mut self) {
-        self.state.client.topics = self.state.topics.counts();
+        self.state.client.topics = self.entry.topics.borrow().counts();
         self.outlet.subscribe(self.state.client.topics.any());
         self.state.redraw = true;
         self.show();

@@ -18,7 +18,6 @@ use std::future::poll_fn;
 use std::io;
 use std::task::Poll;
 use std::time::Duration;
-use tokio::io::ReadBuf;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
@@ -60,12 +59,13 @@ impl Session {
     pub(super) fn show(&mut self) {
         if self.settings != self.local.changes() {
             self.settings = self.local.changes();
-            self.limits = limits(&self.local);
+            self.limits = self.state.guard.limits(&self.local);
         }
         self.state.client.active_at = self.local.now();
         self.state.client.query_bytes = self.input.len();
         self.state.client.output_bytes = self.outlet.unsent();
         self.state.client.query_free = self.input.capacity() - self.input.len();
+        self.state.client.queued = self.state.queue.as_ref().map(|queue| queue.count());
         let mut info = self.entry.info.borrow_mut();
         match std::mem::take(&mut self.state.redraw) {
             true => *info = self.state.client.info(),
@@ -140,7 +140,10 @@ impl Session {
     ) -> io::Result<()> {
         self.show();
         match query {
-            NodeQuery::Ask(question, show) => self.ask_node(question, &show, out).await?,
+            NodeQuery::Ask(mut question, show) => match self.ask_users(&mut question).await {
+                Ok(()) => self.ask_node(question, &show, out).await?,
+                Err(error) => Reply::new(out, false).error(&error),
+            },
             NodeQuery::Look(show, argv) => self.look(show, &argv, out).await?,
             // It answers more than once, so it has no place among a transaction's replies.
             NodeQuery::Monitor => {
@@ -163,6 +166,9 @@ impl Session {
         self.feed = Some(lines);
         self.state.client.monitor = true;
         self.state.redraw = true;
+        self.show();
+        // Its rules may have changed meanwhile.
+        self.entry.review();
         Reply::new(out, self.state.client.resp3).ok();
         Ok(())
     }
@@ -201,10 +207,16 @@ impl Session {
             Some(metrics) => metrics.send(Refresh).await.map_err(stopping)?,
             None => None,
         };
-        let facts = match fresh {
+        let mut facts = match fresh {
             Some(facts) => self.local.with_settings(&facts),
             None => self.local.facts().as_ref().clone(),
         };
+        if self.stream.is_encrypted() {
+            facts
+                .cluster
+                .iter_mut()
+                .for_each(|node| node.port = node.tls_port.unwrap_or(node.port));
+        }
         show(&facts, argv.argv(), &mut Reply::new(out, self.state.client.resp3));
         Ok(())
     }
@@ -241,7 +253,7 @@ impl Session {
                 if feed.poll_recv_many(context, &mut lines, LINES_MAX).is_ready() {
                     return Poll::Ready(lines.is_empty());
                 }
-                self.stream.as_ref().poll_read_ready(context).map(|_| true)
+                self.stream.poll_input(context).map(|_| true)
             });
             let other = listen.await;
             self.feed = Some(feed);
@@ -291,13 +303,9 @@ impl Session {
             if self.outlet.unsent() <= left {
                 return Poll::Ready(Ok(()));
             }
-            let mut byte = [0; 1];
             // Nothing more will come of a client that has closed its side.
-            let asked = or_asked
-                && matches!(
-                    self.stream.poll_peek(context, &mut ReadBuf::new(&mut byte)),
-                    Poll::Ready(Ok(1..))
-                );
+            let asked =
+                or_asked && matches!(self.stream.poll_input(context), Poll::Ready(Ok(true)));
             match asked {
                 true => Poll::Ready(Ok(())),
                 false => Poll::Pending,

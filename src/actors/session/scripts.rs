@@ -1,9 +1,11 @@
 //! A client's calls of scripts. Those that follow each other are gathered, and served once all before them are
 //! answered.
 
+use super::guard::Guard;
 use super::outcome::landed;
 use super::transaction::{conclude, conclude_exec, forget_watched};
 use super::{Session, catalog, convoy, place, said};
+use crate::access::denials::Denial;
 use crate::actors::bucket::{Answer, Execute, Serve};
 use crate::actors::local::Local;
 use crate::actors::submission::Submitted;
@@ -74,8 +76,10 @@ impl Calls {
 }
 
 /// Whether a request would be gathered as a call.
-pub(super) fn is_call(argv: Argv<'_>) -> bool {
-    spec::lookup(argv.name()).is_some_and(|spec| spec.callee().is_some() && spec.admits(argv.len()))
+pub(super) fn is_call(argv: Argv<'_>, guard: &Guard) -> bool {
+    spec::lookup(argv.name()).is_some_and(|spec| {
+        spec.callee().is_some() && spec.admits(argv.len()) && guard.allows(spec, argv)
+    })
 }
 
 fn reply_of(answer: &[u8]) -> &[u8] {
@@ -124,6 +128,7 @@ impl Session {
         let Some(mut calls) = self.gathered.calls.take() else { return Ok(()) };
         let (local, begun) = (self.local.clone(), Instant::now());
         let (place, clocks) = (place(&self.state.client, &local), look(&local, begun).await);
+        calls.list.restrict(self.state.guard.restrictions());
         for index in 0..calls.len() {
             let Asked { spec, callee, ref words, .. } = calls.asked[index];
             let argv = calls.words.argv().part(words.clone());
@@ -256,7 +261,7 @@ impl Session {
     /// Has some calls run under locks: together, or else one by one.
     async fn run_locked(&mut self, calls: &mut Calls, group: Range<usize>) -> io::Result<()> {
         let (mut next, mut together) = (group.start, group.len());
-        while next < group.end {
+        while next < group.end && !self.entry.signal.is_killed() {
             if !self.out.is_empty() {
                 self.write_collected().await?;
             }
@@ -311,6 +316,10 @@ impl Session {
             let (kind, channel, message) = match notice {
                 Notice::Publish(channel, message) => (TopicKind::Channel, channel, message),
                 Notice::PublishToShard(channel, message) => (TopicKind::Shard, channel, message),
+                Notice::Denied(reason, object) => {
+                    self.local.deny(Denial::new(reason, object), "lua", &self.state.client);
+                    continue;
+                }
                 Notice::Log(level, line) => {
                     use log::Level::{Debug, Info, Trace, Warn};
                     let level = [Trace, Debug, Info, Warn][usize::from(level.min(3))];
@@ -342,6 +351,7 @@ impl Session {
         let (local, mut client) = (self.local.clone(), self.state.client.clone());
         let clocks = look(&local, Instant::now()).await;
         let (mut list, mut steps) = (CallList::default(), Vec::new());
+        list.restrict(self.state.guard.restrictions());
         for (spec, words) in queue.into_commands() {
             let (argv, place, next) = (words.argv(), place(&client, &local), list.ops().len());
             let mut known = Vec::new();

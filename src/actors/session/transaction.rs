@@ -76,6 +76,14 @@ impl Session {
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
         let local = self.local.clone();
+        // An earlier step may have taken long, or have changed the user.
+        self.state.follow_login();
+        let user = self.entry.login.user().ok_or_else(super::killed)?;
+        if let Err(denial) = user.rights().check(spec, argv) {
+            Reply::new(out, false).error(&denial.error());
+            local.deny(denial, "multi", &self.state.client);
+            return Ok(());
+        }
         let client = &mut self.state.client;
         let place = place(client, &local);
         let mut reply = Reply::new(out, client.resp3);
@@ -91,6 +99,7 @@ impl Session {
             Plan::Script(command) => {
                 Box::pin(catalog::serve(&local, command, argv, &mut reply)).await
             }
+            Plan::Acl(command) => Box::pin(self.serve_acl(command, argv, out)).await,
             Plan::Node(run) => {
                 let order = run(client, &local.facts(), argv, &mut reply);
                 if let Some(order) = order {

@@ -103,7 +103,7 @@ impl Asker<'_> {
         let nodes = &self.cluster.nodes;
         let node = &nodes[self.next % nodes.len().max(1)];
         self.next += 1;
-        let mut link = Link::new(node.host.clone(), node.client)
+        let mut link = Link::new(node.host.clone(), node.client, node.dialler.clone())
             .with_patience((self.patience / SILENT_NODES).clamp(SILENCE_MIN, SILENCE));
         link.connect().map_err(|error| error.to_string())?;
         Ok(link)

@@ -16,7 +16,7 @@ pub(super) type Answer<'a> = &'a mut (dyn FnMut(usize, &[Vec<u8>]) -> Option<Vec
 pub(super) fn cluster<T>(answer: Answer<'_>, act: impl FnOnce(&Cluster) -> T) -> T {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let client = listener.local_addr().unwrap().port();
-    let node = Node { id: 1, host: "127.0.0.1".into(), client, http: 0, status: None };
+    let node = Node { id: 1, host: "127.0.0.1".into(), client, ..Node::default() };
     let cluster = Cluster { name: "c".into(), nodes: vec![node] };
     thread::scope(|scope| {
         scope.spawn(|| {

@@ -1,9 +1,10 @@
 //! The client's connection: requests out, whole replies in, one at a time.
 
+use crate::net::dial::{Channel, Dialler};
 use crate::net::resp::{ReplyError, ReplyReader, Value, encode_request};
 use std::fmt;
 use std::io::{self, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::net::TcpStream;
 use std::time::Duration;
 
 /// How long a connection may take to be made.
@@ -51,7 +52,8 @@ fn bare(error: &io::Error) -> String {
 pub(in crate::cli) struct Link {
     host: String,
     port: u16,
-    stream: Option<TcpStream>,
+    dialler: Dialler,
+    stream: Option<Channel<TcpStream>>,
     /// How long the server may be silent; for ever, if this is not said.
     patience: Option<Duration>,
     /// What came and has not been returned.
@@ -61,9 +63,9 @@ pub(in crate::cli) struct Link {
 
 impl Link {
     /// A link to a server; nothing is connected yet.
-    pub(in crate::cli) fn new(host: String, port: u16) -> Link {
+    pub(in crate::cli) fn new(host: String, port: u16, dialler: Dialler) -> Link {
         let (input, reader) = (Vec::new(), ReplyReader::new());
-        Link { host, port, stream: None, patience: None, input, reader }
+        Link { host, port, dialler, stream: None, patience: None, input, reader }
     }
 
     /// The same, to a server that may be silent for so long and not longer.
@@ -79,15 +81,18 @@ impl Link {
 
     /// Whether a connection is there that the server has not closed meanwhile.
     pub(in crate::cli) fn is_alive(&mut self) -> bool {
-        let Some(stream) = &self.stream else { return false };
+        let Some(stream) = &mut self.stream else { return false };
         let mut byte = [0];
-        // A peek that would have to wait says that all is well.
-        let peeked = stream.set_nonblocking(true).and_then(|()| stream.peek(&mut byte));
-        let alive = match peeked {
-            Ok(seen) => seen > 0,
+        // A read that would have to wait says that all is well.
+        let alive = match stream.socket.set_nonblocking(true).and_then(|()| stream.read(&mut byte))
+        {
+            Ok(read) => {
+                self.input.extend_from_slice(&byte[..read]);
+                read > 0
+            }
             Err(error) => error.kind() == io::ErrorKind::WouldBlock,
         };
-        let alive = stream.set_nonblocking(false).is_ok() && alive;
+        let alive = stream.socket.set_nonblocking(false).is_ok() && alive;
         if !alive {
             self.stream = None;
         }
@@ -99,11 +104,12 @@ impl Link {
         self.stream = None;
         self.input.clear();
         self.reader = ReplyReader::new();
-        let dialled = dial(&self.host, self.port).and_then(|stream| {
-            stream.set_read_timeout(self.patience)?;
-            stream.set_write_timeout(self.patience)?;
-            Ok(stream)
-        });
+        let dialled =
+            self.dialler.log_in(&self.host, self.port, CONNECT_PATIENCE).and_then(|stream| {
+                stream.socket.set_read_timeout(self.patience)?;
+                stream.socket.set_write_timeout(self.patience)?;
+                Ok(stream)
+            });
         let stream = dialled.map_err(|error| LinkError::Connect(self.address(), error))?;
         self.stream = Some(stream);
         Ok(())
@@ -114,7 +120,7 @@ impl Link {
         let mut request = Vec::new();
         encode_request(words, &mut request);
         let Some(stream) = &mut self.stream else { return Err(LinkError::Closed) };
-        let sent = stream.write_all(&request);
+        let sent = stream.write_all(&request).and_then(|()| stream.flush());
         self.live(sent)
     }
 
@@ -163,18 +169,4 @@ impl Link {
         self.stream = None;
         LinkError::NoReply(error)
     }
-}
-
-fn dial(host: &str, port: u16) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-    for address in (host, port).to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, CONNECT_PATIENCE) {
-            Ok(stream) => {
-                stream.set_nodelay(true)?;
-                return Ok(stream);
-            }
-            Err(error) => last = error,
-        }
-    }
-    Err(last)
 }

@@ -61,11 +61,11 @@ fn mistakes_are_named_with_their_place_and_what_would_be_right() {
         ),
         (
             with("zzz: 12"),
-            "c.yaml:5:1: zzz: unknown field; known here: cluster, nodes, data, partitions, defaults, tables, http_table, replication, limits, arbiters, bind, log",
+            "c.yaml:5:1: zzz: unknown field; known here: cluster, nodes, data, partitions, defaults, tables, http_table, replication, limits, arbiters, bind, log, users, requirepass, acl_file, tls, secret, http_token, insecure",
         ),
         (
             with("limits: { zzz: 1GiB }"),
-            "c.yaml:5:11: limits.zzz: unknown field; known here: key, value, arguments, inline, query_buffer, output_buffer, pipeline, transaction, memory, connections, peer_queue, backup, idle, unread, lock_wait, failover_wait, script_memory, script_time",
+            "c.yaml:5:11: limits.zzz: unknown field; known here: key, value, arguments, inline, query_buffer, output_buffer, pipeline, transaction, memory, connections, peer_queue, backup, idle, unread, lock_wait, failover_wait, script_memory, script_time, login",
         ),
         (
             with("limits:\n  conections: 3"),

@@ -37,6 +37,8 @@ impl Problem {
     pub(super) fn of_command(error: String) -> Problem {
         let status = match error.split(' ').next() {
             Some("WRONGTYPE" | "CONFLICT") => StatusCode::CONFLICT,
+            Some("NOAUTH" | "WRONGPASS") => StatusCode::UNAUTHORIZED,
+            Some("NOPERM") => StatusCode::FORBIDDEN,
             Some("OOM") => StatusCode::INSUFFICIENT_STORAGE,
             Some("CLUSTERDOWN" | "TRYAGAIN" | "LOADING") => StatusCode::SERVICE_UNAVAILABLE,
             // Too few copies answered: before a read, or after a write that is there.
@@ -57,7 +59,10 @@ impl Problem {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        (self.status, Json(json!({ "error": self.text }))).into_response()
+        // Not `Basic`: a browser would remember the password, and send it on behalf of any page.
+        let challenge = (self.status == StatusCode::UNAUTHORIZED)
+            .then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
+        (self.status, challenge, Json(json!({ "error": self.text }))).into_response()
     }
 }
 

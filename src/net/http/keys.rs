@@ -6,11 +6,11 @@
 use super::answer::{self, Problem};
 use super::held::Held;
 use super::percent::{decode, parameters};
-use super::{Ask, Site};
+use super::{Ask, Caller, Site};
 use crate::ids::TableIndex;
-use crate::net::listen::SocketAddr;
+use axum::Extension;
 use axum::body::{Body, HttpBody};
-use axum::extract::{ConnectInfo, State};
+use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
@@ -28,8 +28,8 @@ const BYTES_PER_SECOND: usize = 64 << 10;
 /// A command that a client gives over HTTP.
 #[derive(Debug)]
 pub struct Command {
-    /// The client's end of its connection.
-    pub client: SocketAddr,
+    /// Who gives it.
+    pub client: Caller,
     /// The table it is about.
     pub table: TableIndex,
     /// Its name and its arguments.
@@ -41,6 +41,8 @@ pub struct Command {
 /// What the HTTP interface knows of the tables.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
+    /// The name of the node that has them.
+    pub host: String,
     /// All tables, by index: the name, if there is one, and whether a key may hold several values.
     pub tables: Vec<(Option<String>, bool)>,
     /// The table of `/get` and `/put`.
@@ -71,7 +73,7 @@ impl Catalog {
     }
 }
 
-type Client = ConnectInfo<SocketAddr>;
+type Client = Extension<Caller>;
 
 /// `GET /tables/{table}/keys/{key}`
 pub(super) async fn get(
@@ -178,9 +180,11 @@ pub(super) async fn put_chosen(
 /// browsers ask, and are refused; a link, an image or a form is not asked about.
 fn check_page(headers: &HeaderMap) -> Result<(), Problem> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let hides_page = text("user-agent").is_some_and(|agent| agent.starts_with("Mozilla/"));
     let is_foreign = match text("sec-fetch-site") {
         Some(site) => !matches!(site, "same-origin" | "none"),
-        None => text("origin").or(text("referer")).is_some_and(|page| {
+        // Browsers send that to safe addresses only, and a page can hide that it is the referrer.
+        None => text("origin").or(text("referer")).map_or(hides_page, |page| {
             let host = page.split("://").nth(1).and_then(|rest| rest.split('/').next());
             host.is_none() || host != text("host")
         }),
@@ -267,7 +271,7 @@ async fn read(body: Body, bytes_max: usize, held: &mut Held) -> Result<Vec<u8>, 
 /// Has a command executed. Returns its reply, unless that is an error.
 async fn run(
     site: &Site,
-    ConnectInfo(client): Client,
+    Extension(client): Client,
     table: TableIndex,
     words: Vec<Vec<u8>>,
 ) -> Result<answer::Value, Problem> {

@@ -27,6 +27,7 @@ fn serve(listener: &TcpListener, connections: usize, answer: &[u8], request_byte
 fn sets(address: SocketAddr, clients: usize, until: Until) -> Load {
     Load {
         targets: vec![address.to_string()],
+        dialler: Dialler::default(),
         clients,
         threads: 1,
         workload: Workload {

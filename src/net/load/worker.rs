@@ -17,7 +17,7 @@ use mio::{Events, Interest, Poll, Token};
 use super::replies::Replies;
 use super::requests::{ByKind, Requests};
 use super::tally::Tally;
-use super::{LoadError, PATIENCE, closed};
+use super::{Channel, LoadError, PATIENCE, closed};
 
 /// Seconds end within this, whether or not anything arrives.
 const TICK: Duration = Duration::from_millis(100);
@@ -39,7 +39,7 @@ pub(super) struct Report {
 #[derive(Debug)]
 pub(super) struct Connection {
     target: String,
-    socket: TcpStream,
+    channel: Channel<TcpStream>,
     replies: Replies,
     /// Replies that the batch under way still lacks.
     awaited: u32,
@@ -52,10 +52,10 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(target: String, socket: TcpStream) -> Self {
+    pub(super) fn new(target: String, channel: Channel<TcpStream>) -> Self {
         Self {
             target,
-            socket,
+            channel,
             replies: Replies::default(),
             awaited: 0,
             errors: 0,
@@ -105,7 +105,7 @@ impl<'a> Worker<'a> {
         let poll = Poll::new()?;
         for (index, connection) in connections.iter_mut().enumerate() {
             let interest = Interest::READABLE | Interest::WRITABLE;
-            poll.registry().register(&mut connection.socket, Token(index), interest)?;
+            poll.registry().register(&mut connection.channel.socket, Token(index), interest)?;
         }
         Ok(Self {
             poll,
@@ -151,7 +151,7 @@ impl<'a> Worker<'a> {
             quiet = Duration::ZERO;
             for event in &events {
                 let Token(index) = event.token();
-                if event.is_writable() && !self.connections[index].unsent.is_empty() {
+                if event.is_writable() {
                     self.send_rest(index)?;
                 }
                 if event.is_readable() {
@@ -180,7 +180,7 @@ impl<'a> Worker<'a> {
         if warm && let Some(left) = &mut self.left {
             *left -= u64::from(batch.kinds.iter().sum::<u32>());
         }
-        let sent = write(&mut connection.socket, batch.bytes);
+        let sent = write(&mut connection.channel, batch.bytes);
         let sent = sent.map_err(|error| connection.lost(error))?;
         connection.unsent.extend_from_slice(&batch.bytes[sent..]);
         Ok(())
@@ -188,7 +188,7 @@ impl<'a> Worker<'a> {
 
     fn send_rest(&mut self, index: usize) -> Result<(), LoadError> {
         let connection = &mut self.connections[index];
-        let sent = write(&mut connection.socket, &connection.unsent);
+        let sent = write(&mut connection.channel, &connection.unsent);
         let sent = sent.map_err(|error| connection.lost(error))?;
         connection.unsent.drain(..sent);
         Ok(())
@@ -198,7 +198,7 @@ impl<'a> Worker<'a> {
     fn receive(&mut self, index: usize) -> Result<(), LoadError> {
         loop {
             let connection = &mut self.connections[index];
-            let read = match connection.socket.read(&mut self.buffer) {
+            let read = match connection.channel.read(&mut self.buffer) {
                 Ok(0) => return Err(connection.lost(closed())),
                 Ok(read) => read,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
@@ -220,7 +220,9 @@ impl<'a> Worker<'a> {
                 self.count(index, now);
                 self.send(index, now)?;
             }
-            if read < READ_BYTES {
+            if read < READ_BYTES
+                && (awaited == 0 || !self.connections[index].channel.is_encrypted())
+            {
                 return Ok(());
             }
         }
@@ -265,7 +267,7 @@ impl<'a> Worker<'a> {
 }
 
 /// Writes as much as the socket takes now.
-fn write(socket: &mut TcpStream, bytes: &[u8]) -> io::Result<usize> {
+fn write(socket: &mut Channel<TcpStream>, bytes: &[u8]) -> io::Result<usize> {
     let mut written = 0;
     while written < bytes.len() {
         match socket.write(&bytes[written..]) {
@@ -276,5 +278,8 @@ fn write(socket: &mut TcpStream, bytes: &[u8]) -> io::Result<usize> {
             Err(error) => return Err(error),
         }
     }
-    Ok(written)
+    match socket.flush() {
+        Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
+        _ => Ok(written),
+    }
 }

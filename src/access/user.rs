@@ -1,0 +1,246 @@
+//! A user, and the rules of `ACL SETUSER` that make one.
+
+use super::password::PasswordHash;
+use super::rights::Rights;
+use super::selector::Selector;
+use super::{RuleError, SYNTAX, is_one_word, words};
+use std::sync::Arc;
+
+/// The user of a connection that has not logged in.
+pub const DEFAULT: &[u8] = b"default";
+
+/// The most rules that a user has, and their bytes. Each command may have to go through all of them.
+const RULES_MAX: usize = 1024;
+const RULES_BYTES_MAX: usize = 32 << 10;
+const NAME_BYTES_MAX: usize = 256;
+
+const NO_HASH: RuleError = "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters";
+
+/// A user. It is never changed: rules make another one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct User {
+    name: Arc<[u8]>,
+    is_on: bool,
+    takes_any_password: bool,
+    /// Kept to be shown. Payloads of `RESTORE` are checked whatever it says.
+    sanitizes: Option<bool>,
+    passwords: Vec<PasswordHash>,
+    rights: Rights,
+    restrictions: Arc<[u8]>,
+}
+
+/// Why rules make no user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum UserError {
+    /// Its name cannot stand in a line of rules.
+    Name,
+    /// The rule at this place, counted from 1, is refused.
+    Rule(usize, Vec<u8>, RuleError),
+    /// A selector begins with this word and does not end.
+    Unclosed(Vec<u8>),
+    /// It would be too large.
+    TooLarge,
+}
+
+impl UserError {
+    /// For the client that has sent the rules, in Redis's words.
+    pub fn reply(&self) -> String {
+        let shown = String::from_utf8_lossy;
+        match self {
+            UserError::Rule(_, rule, why) => {
+                format!("ERR Error in ACL SETUSER modifier '{}': {why}", shown(rule))
+            }
+            UserError::Unclosed(word) => {
+                format!("ERR Unmatched parenthesis in acl selector starting at '{}'.", shown(word))
+            }
+            UserError::Name | UserError::TooLarge => format!("ERR {}", self.without_secrets()),
+        }
+    }
+
+    /// For a log. It repeats no rule: a mistyped one may be a password.
+    pub fn without_secrets(&self) -> String {
+        match self {
+            UserError::Name => "Usernames can't contain spaces or null characters".into(),
+            UserError::Rule(place, _, why) => format!("rule {place}: {why}"),
+            UserError::Unclosed(_) => "a selector lacks its closing parenthesis".into(),
+            UserError::TooLarge => format!(
+                "a user has a name of 1 to {NAME_BYTES_MAX} bytes, and at most {RULES_MAX} rules of \
+                 {RULES_BYTES_MAX} bytes together"
+            ),
+        }
+    }
+}
+
+impl User {
+    /// A user that is off and may do nothing.
+    ///
+    /// # Errors
+    /// When the name is none.
+    pub fn new(name: &[u8]) -> Result<User, UserError> {
+        if !is_one_word(name) {
+            return Err(UserError::Name);
+        }
+        if !(1..=NAME_BYTES_MAX).contains(&name.len()) {
+            return Err(UserError::TooLarge);
+        }
+        User { name: name.into(), ..User::default() }.with([])
+    }
+
+    /// A new user with a line of rules.
+    ///
+    /// # Errors
+    /// As [`User::new`] and [`User::with`].
+    pub fn parse(name: &[u8], rules: &[u8]) -> Result<User, UserError> {
+        User::new(name)?.with(words(rules))
+    }
+
+    /// This user after some rules. A selector may be one rule, or spread over several.
+    ///
+    /// # Errors
+    /// With the first rule that is refused.
+    pub fn with<'r>(&self, rules: impl IntoIterator<Item = &'r [u8]>) -> Result<User, UserError> {
+        let rules: Vec<&[u8]> = rules.into_iter().take(RULES_MAX + 1).collect();
+        check_size(&rules)?;
+        let mut user = self.clone();
+        for (place, rule) in (1..).zip(join_selectors(&rules)?) {
+            user.apply(&rule).map_err(|why| UserError::Rule(place, rule, why))?;
+        }
+        // What is stored has to be read again.
+        check_size(&[&user.rules()])?;
+        let is_free = user.rights.allow_everything();
+        user.restrictions = if is_free { Arc::default() } else { user.rights.describe().into() };
+        Ok(user)
+    }
+
+    fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
+        let hash = || PasswordHash::parse(&rule[1..]).ok_or(NO_HASH);
+        match &rule.to_ascii_lowercase()[..] {
+            b"" => {}
+            b"on" => self.is_on = true,
+            b"off" => self.is_on = false,
+            b"sanitize-payload" => self.sanitizes = Some(true),
+            b"skip-sanitize-payload" => self.sanitizes = Some(false),
+            b"nopass" => (self.takes_any_password, self.passwords) = (true, Vec::new()),
+            b"resetpass" => (self.takes_any_password, self.passwords) = (false, Vec::new()),
+            b"clearselectors" => self.rights.others.clear(),
+            b"reset" => {
+                *self = User { name: self.name.clone(), sanitizes: Some(true), ..User::default() }
+            }
+            [b'>', ..] => self.add_password(PasswordHash::of(&rule[1..])),
+            [b'#', ..] => self.add_password(hash()?),
+            [b'<', ..] => self.remove_password(PasswordHash::of(&rule[1..]))?,
+            [b'!', ..] => self.remove_password(hash()?)?,
+            [b'(', .., b')'] => {
+                let mut selector = Selector::default();
+                for rule in words(&rule[1..rule.len() - 1]) {
+                    // In a line of rules it would end the selector.
+                    if rule.ends_with(b")") {
+                        return Err(SYNTAX);
+                    }
+                    selector.apply(rule)?;
+                }
+                self.rights.others.push(selector);
+            }
+            _ => self.rights.root.apply(rule)?,
+        }
+        Ok(())
+    }
+
+    fn add_password(&mut self, hash: PasswordHash) {
+        self.takes_any_password = false;
+        if !self.passwords.contains(&hash) {
+            self.passwords.push(hash);
+        }
+    }
+
+    fn remove_password(&mut self, hash: PasswordHash) -> Result<(), RuleError> {
+        let place = self.passwords.iter().position(|known| *known == hash);
+        self.passwords.remove(
+            place.ok_or("The password you are trying to remove from the user does not exist")?,
+        );
+        Ok(())
+    }
+
+    /// Its name.
+    pub fn name(&self) -> &Arc<[u8]> {
+        &self.name
+    }
+
+    /// What it may do.
+    #[inline]
+    pub fn rights(&self) -> &Rights {
+        &self.rights
+    }
+
+    /// Its rights as rules, to be sent with its scripts. Empty if it may do everything.
+    pub fn restrictions(&self) -> &Arc<[u8]> {
+        &self.restrictions
+    }
+
+    /// Whether it has the rule `nopass`.
+    pub fn takes_any_password(&self) -> bool {
+        self.takes_any_password
+    }
+
+    /// Whether it has the rule `on`.
+    pub fn is_on(&self) -> bool {
+        self.is_on
+    }
+
+    /// Whether a client may log in with this password, or without one. All passwords are compared.
+    pub fn accepts(&self, password: Option<PasswordHash>) -> bool {
+        let is_known =
+            self.passwords.iter().fold(false, |found, known| found | (Some(*known) == password));
+        self.is_on & (self.takes_any_password | is_known)
+    }
+
+    pub(super) fn passwords(&self) -> &[PasswordHash] {
+        &self.passwords
+    }
+
+    pub(super) fn flags(&self) -> Vec<&'static str> {
+        let mut flags = vec![if self.is_on { "on" } else { "off" }];
+        flags.extend(self.takes_any_password.then_some("nopass"));
+        flags.extend(
+            self.sanitizes
+                .map(|does| if does { "sanitize-payload" } else { "skip-sanitize-payload" }),
+        );
+        flags
+    }
+
+    /// The rules that make it of a new user.
+    pub fn rules(&self) -> Vec<u8> {
+        let hashes: Vec<String> =
+            self.passwords.iter().map(|hash| format!(" #{}", hash.hex())).collect();
+        [
+            self.flags().join(" ").as_bytes(),
+            hashes.concat().as_bytes(),
+            b" ",
+            &self.rights.describe(),
+        ]
+        .concat()
+    }
+
+    /// Its line in `ACL LIST` and in an ACL file.
+    pub fn line(&self) -> Vec<u8> {
+        [b"user ", &self.name[..], b" ", &self.rules()].concat()
+    }
+}
+
+fn check_size(rules: &[&[u8]]) -> Result<(), UserError> {
+    let fits = rules.iter().map(|rule| rule.len()).sum::<usize>() <= RULES_BYTES_MAX
+        && rules.iter().map(|rule| words(rule).count().max(1)).sum::<usize>() <= RULES_MAX;
+    if fits { Ok(()) } else { Err(UserError::TooLarge) }
+}
+
+/// Makes one rule of the words from `(` to `)`.
+fn join_selectors(mut rest: &[&[u8]]) -> Result<Vec<Vec<u8>>, UserError> {
+    let mut rules = Vec::new();
+    while let Some(first) = rest.first() {
+        let last = rest.iter().position(|word| !first.starts_with(b"(") || word.ends_with(b")"));
+        let rule;
+        (rule, rest) = rest.split_at(last.ok_or_else(|| UserError::Unclosed(first.to_vec()))? + 1);
+        rules.push(rule.join(&b' '));
+    }
+    Ok(rules)
+}

@@ -1,0 +1,199 @@
+//! `AUTH`, `HELLO` and `ACL`.
+
+use super::Session;
+use super::guard::UNCONFIRMED;
+use crate::access::denials::DenialLog;
+use crate::access::edit::UsersEdit;
+use crate::access::password::PasswordHash;
+use crate::access::user::DEFAULT;
+use crate::access::{hex, replies};
+use crate::actors::bucket::ShowDenials;
+use crate::actors::users::{Change, Reload, Save, UserStore};
+use crate::command::NOT_AN_INTEGER;
+use crate::command::acl::AclCommand;
+use crate::command::argv::Argv;
+use crate::command::connection::{HelloOptions, hello};
+use crate::command::node_query::{Question, Selection};
+use crate::command::reply::Reply;
+use crate::command::settings::REQUIREPASS;
+use crate::net::credentials::random;
+use crate::store::number::parse_int;
+use actix::{Handler, Message};
+use tokio::sync::oneshot;
+
+const NO_PASSWORD: &str = "ERR AUTH <password> called without any password configured for the default user. \
+    Are you sure your configuration is correct?";
+const HELLO_FIRST: &str = "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
+    HELLO AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol \
+    version at the same time";
+
+/// The longest password that is made.
+const PASSWORD_BITS_MAX: usize = 4096;
+
+/// The number that a subcommand may be given.
+fn number(argv: Argv<'_>, usual: i64) -> Result<usize, &'static str> {
+    let number = if argv.len() > 2 { parse_int(argv.get(2)) } else { Some(usual) };
+    Ok(usize::try_from(number.ok_or(NOT_AN_INTEGER)?).unwrap_or(0))
+}
+
+impl Session {
+    /// Carries out a command that needs the users, and appends its reply.
+    pub(super) async fn serve_acl(
+        &mut self,
+        command: AclCommand,
+        argv: Argv<'_>,
+        out: &mut Vec<u8>,
+    ) {
+        let mut reply = Reply::new(out, self.state.client.resp3);
+        if command.admits(argv, &mut reply)
+            && let Err(error) = self.try_acl(command, argv, &mut reply).await
+        {
+            reply.error_bytes(&error);
+        }
+    }
+
+    async fn try_acl(
+        &mut self,
+        command: AclCommand,
+        argv: Argv<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result<(), Vec<u8>> {
+        let users = self.local.users();
+        match command {
+            AclCommand::Auth
+                if argv.len() == 2
+                    && users.get(DEFAULT).is_some_and(|user| user.takes_any_password()) =>
+            {
+                return Err(NO_PASSWORD.into());
+            }
+            AclCommand::Auth => {
+                let name = if argv.len() == 2 { DEFAULT } else { argv.get(1) };
+                self.log_in(name, argv.get(argv.len() - 1)).await?;
+                reply.ok();
+            }
+            AclCommand::Hello => self.greet(HelloOptions::read(argv)?, reply).await?,
+            AclCommand::Query(query) => replies::answer(query, &users, argv, reply)?,
+            AclCommand::GeneratePassword => {
+                reply.bulk(generate_password(number(argv, 256)?)?.as_bytes())
+            }
+            AclCommand::Log if argv.get(2).eq_ignore_ascii_case(b"reset") => {
+                self.denials(true).await;
+                reply.ok();
+            }
+            AclCommand::Log => {
+                self.denials(false).await.reply(number(argv, 10)?, self.local.setup.steady(), reply)
+            }
+            AclCommand::SetUser => {
+                self.change(|client| Change(UsersEdit::Set(argv.from(2).collect()), client))
+                    .await?;
+                reply.ok();
+            }
+            AclCommand::DeleteUsers => {
+                reply.count(
+                    self.change(|client| Change(UsersEdit::Delete(argv.from(2).collect()), client))
+                        .await?,
+                );
+            }
+            AclCommand::Load => self.change(Reload).await.map(|_| reply.ok())?,
+            AclCommand::Save => self.change(Save).await.map(|_| reply.ok())?,
+        }
+        Ok(())
+    }
+
+    async fn log_in(&mut self, name: &[u8], password: &[u8]) -> Result<(), String> {
+        let password = PasswordHash::of(password);
+        let user = tokio::select! {
+            biased;
+            user = self.local.authenticate(&self.state.client, name, password) => user?,
+            _ = self.wait(|_| std::task::Poll::Pending) => return Err("ERR the connection is being closed".into()),
+        };
+        self.local.log_in(&self.entry, Some(user), Some(password));
+        self.state.follow_login();
+        // What it has begun as another user would be out of reach of that user's rules.
+        self.entry.review();
+        Ok(())
+    }
+
+    async fn greet(
+        &mut self,
+        options: HelloOptions<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result<(), String> {
+        if let Some((name, password)) = options.login {
+            self.log_in(name, password).await?;
+        }
+        self.entry.login.user().ok_or(HELLO_FIRST)?;
+        // What was told before leaves before, in the protocol that the client has read so far.
+        self.outlet.send_messages();
+        hello(&mut self.state.client, options, reply);
+        self.outlet.speak(self.state.client.resp3);
+        self.state.redraw = true;
+        Ok(())
+    }
+
+    async fn denials(&self, forgets: bool) -> DenialLog {
+        let mut logs = Vec::new();
+        for bucket in &self.local.book.buckets {
+            logs.extend(bucket.send(ShowDenials { forgets }).await);
+        }
+        DenialLog::merge(logs, self.local.facts().settings.size("acllog-max-len"))
+    }
+
+    async fn change<M>(
+        &self,
+        order: impl FnOnce(oneshot::Sender<Result<usize, String>>) -> M,
+    ) -> Result<usize, String>
+    where
+        M: Message<Result = ()> + Send + 'static,
+        UserStore: Handler<M>,
+    {
+        // Also where the node takes the cluster for open: it may not be any more.
+        if !self.local.await_confirmed_users().await {
+            return Err(UNCONFIRMED.into());
+        }
+        let rules = self.state.guard.restrictions();
+        if self.entry.login.user().is_none_or(|user| *user.restrictions() != rules) {
+            return Err(
+                "TRYAGAIN the rights of this user have just changed: was not executed".into()
+            );
+        }
+        let (client, outcome) = oneshot::channel();
+        self.local.book.users.do_send(order(client));
+        outcome.await.map_err(|_| "UNKNOWN the node is stopping with the change under way")?
+    }
+
+    /// Does the part of a question to the node that concerns users.
+    ///
+    /// # Errors
+    /// What the client is told in the place of an answer.
+    pub(super) async fn ask_users(&self, question: &mut Question) -> Result<(), String> {
+        match question {
+            Question::Kill(Selection { user: Some(name), .. })
+                if self.local.users().get(name).is_none() =>
+            {
+                Err(format!("ERR No such user '{}'", String::from_utf8_lossy(name)))
+            }
+            Question::Configure(settings) => {
+                let Some(place) = settings.iter().position(|(name, _)| *name == REQUIREPASS) else {
+                    return Ok(());
+                };
+                let edit = UsersEdit::requirepass(settings.remove(place).1.as_bytes());
+                self.change(|client| Change(edit, client)).await.map(drop)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn generate_password(bits: usize) -> Result<String, String> {
+    if !(1..=PASSWORD_BITS_MAX).contains(&bits) {
+        return Err(format!(
+            "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number \
+             up to {PASSWORD_BITS_MAX}"
+        ));
+    }
+    let mut digits =
+        hex(&random::<{ PASSWORD_BITS_MAX / 8 }>().map_err(|error| format!("ERR {error}"))?);
+    digits.truncate(bits.div_ceil(4));
+    Ok(digits)
+}

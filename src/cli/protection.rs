@@ -1,0 +1,93 @@
+//! Reads a node's users, certificates and secrets: when it starts, and the last two again at SIGHUP.
+
+use super::clock::wall_clock;
+use crate::access::password::PasswordHash;
+use crate::actors::node::Protection;
+use crate::cluster::challenge::ClusterSecret;
+use crate::config::{Config, Node, Secret, Tls};
+use crate::error::{Error, Result};
+use crate::net::credentials::Credentials;
+use crate::net::tls::{Authorities, Identity, TlsClient, TlsServer};
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// So many days before a certificate expires, the log says so.
+const WARNING_DAYS: i64 = 30;
+
+/// Gives a running node new credentials.
+pub(super) struct Reloader {
+    node: Node,
+    credentials: watch::Sender<Arc<Credentials>>,
+}
+
+/// Reads all of it, and refuses a node that would be open to its network.
+pub(super) fn read(config: &Config, node: &Node) -> Result<(Protection, Reloader)> {
+    if config.security.is_on() {
+        forbid_core_dumps();
+    }
+    let declared = config.security.users()?;
+    config.check_protection(node, &declared)?;
+    let (sender, credentials) = watch::channel(Arc::new(credentials(config, node)?));
+    Ok((Protection { declared, credentials }, Reloader { node: node.clone(), credentials: sender }))
+}
+
+impl Reloader {
+    /// Warns if the node's certificate expires soon.
+    pub(super) fn warn_of_expiry(&self) {
+        let Some(expires) = self.credentials.borrow().expires else { return };
+        let (id, days) = (self.node.id, (expires - (wall_clock().0 / 1000) as i64) / 86_400);
+        if days < WARNING_DAYS {
+            log::warn!(target: "node", "the certificate of node {id} has {days} days left: renew it");
+        }
+    }
+
+    /// Reads the same files again. If any of them is wrong, nothing changes.
+    pub(super) fn reload(&self, config: &Config) -> Result<()> {
+        self.credentials.send_replace(Arc::new(credentials(config, &self.node)?));
+        Ok(())
+    }
+}
+
+fn credentials(config: &Config, node: &Node) -> Result<Credentials> {
+    let security = &config.security;
+    let key = |secret: &Option<Secret>, field| {
+        secret.as_ref().map(|secret| secret.read_key(field)).transpose()
+    };
+    let tls = security.tls.as_ref().map(|tls| certified(tls, node)).transpose();
+    let advised =
+        |why| Error::Config(format!("tls: {why}; `quorate --role certs DIR` makes certificates"));
+    Ok(Credentials {
+        secret: key(&security.secret, "secret")?
+            .map(|secret| ClusterSecret::new(config.cluster(), &secret)),
+        token: key(&security.http_token, "http_token")?.map(|token| PasswordHash::of(&token)),
+        ..tls.map_err(advised)?.unwrap_or_default()
+    })
+}
+
+fn certified(tls: &Tls, node: &Node) -> Result<Credentials, String> {
+    let [certificate, key] = tls.identity(node.id);
+    let (authorities, own) = (Authorities::read(&tls.ca)?, Identity::read(&certificate, &key)?);
+    own.check(&authorities, &node.host, tls.peers)?;
+    let server = |needs_certificate| TlsServer::new(&own, &authorities, needs_certificate);
+    Ok(Credentials {
+        clients: Some(server(tls.client_certificates)?),
+        // `/health` is for all.
+        http: tls.http.then_some(server(false)?),
+        peers: tls.peers.then_some((server(true)?, TlsClient::new(Some(&own), &authorities)?)),
+        expires: own.expires(),
+        ..Credentials::default()
+    })
+}
+
+/// A core dump would have the private key, and the passwords that clients have just sent.
+fn forbid_core_dumps() {
+    let none = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+    // SAFETY: the kernel reads the structure, which outlives the call. Lowering a limit cannot fail.
+    unsafe { libc::setrlimit(libc::RLIMIT_CORE, &raw const none) };
+    // The limit does not hold where dumps are piped to a program (core(5)).
+    // SAFETY: sets an attribute of this process, and touches no memory.
+    #[cfg(target_os = "linux")]
+    unsafe {
+        libc::prctl(libc::PR_SET_DUMPABLE, 0, 0, 0, 0)
+    };
+}

@@ -1,0 +1,157 @@
+"""Clusters with users, certificates or secrets, and ways to ask them as a stranger would."""
+
+import base64
+import contextlib
+import http.client
+import os
+import socket
+import ssl
+import subprocess
+import time
+
+from nodes import NODES, PATIENCE, Cluster
+
+PASSWORD = "password-of-the-admin"
+SECRET = "a-secret-that-is-long-enough"
+ADMIN = 'users:\n  - { name: admin, password: { file: admin.pass }, rules: "~* &* +@all" }\n'
+TLS = "tls: { dir: certs }\n"
+
+
+def eventually(what, condition):
+    """Waits until `condition` gives something, and returns that."""
+    deadline = time.monotonic() + PATIENCE
+    while True:
+        with contextlib.suppress(OSError):
+            if found := condition():
+                return found
+        assert time.monotonic() < deadline, f"not in time: {what}"
+        time.sleep(0.01)
+
+
+def rest_of(stream):
+    """All that comes until the other side closes, in whichever way."""
+    heard = b""
+    with contextlib.suppress(ConnectionError, ssl.SSLError):
+        while piece := stream.recv(65536):
+            heard += piece
+    return heard
+
+
+def basic(user, password):
+    return {"Authorization": "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()}
+
+
+class Wire:
+    """A connection that hides nothing: it never logs in or connects again by itself."""
+
+    def __init__(self, stream):
+        self.stream = stream
+
+    def line(self):
+        line = b""
+        while not line.endswith(b"\n") and (byte := self.stream.recv(1)):
+            line += byte
+        return line.decode().strip()
+
+    def reply(self):
+        """Strings without line ends, and lists of them; empty once the connection is closed."""
+        line = self.line()
+        if line[:1] == "*":
+            return [self.reply() for _ in range(int(line[1:]))]
+        return self.line() if line[:1] == "$" and line != "$-1" else line
+
+    def send(self, *lines):
+        self.stream.sendall("".join(f"{line}\r\n" for line in lines).encode())
+
+    def ask(self, line):
+        self.send(line)
+        return self.reply()
+
+
+class Protected(Cluster):
+    """Three replicas on two arbiters each. The file has `lines` at its end."""
+
+    def __init__(self, folder, lines):
+        super().__init__(folder, 3, "sync")
+        self.closing = contextlib.ExitStack()
+        self.head = self.file.read_text() + "arbiters: 2\nreplication: { segment: 4MiB }\n"
+        (folder / "admin.pass").write_text(PASSWORD + "\n")
+        (folder / "secret.pass").write_text(SECRET)
+        self.ca = str(folder / "certs/ca.crt")
+        assert self.tool("certs", "certs", "--client", "admin").returncode == 0
+        self.configure(lines)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.closing.close()
+        for node in list(self.processes):
+            print(f"--- node {node}\n{self.log(node)[-3000:]}")
+            self.closing.callback(self.kill, node)
+        self.closing.close()
+
+    def configure(self, lines):
+        self.file.write_text(self.head + lines)
+        self.has_tls = "tls:" in lines
+
+    def run(self, *command, **options):
+        return subprocess.run([*map(str, command)], cwd=self.folder, capture_output=True, text=True,
+                              timeout=3 * PATIENCE, **{"input": "", **options})
+
+    def tool(self, role, *words):
+        return self.run(os.environ["QUORATE_BINARY"], "--role", role, *words)
+
+    def start_all(self):
+        for node in range(1, NODES + 1):
+            if node not in self.processes:
+                self.start(node)
+        for node in self.processes:
+            eventually(f"node {node} serves", lambda: self.http(node, "/health")[0] == 200)
+        return self
+
+    def restart(self, *nodes):
+        for node in nodes:
+            self.kill(node)
+        self.start_all()
+
+    def log(self, node):
+        return (self.folder / f"node-{node}.log").read_text(errors="replace")
+
+    def wait_log(self, node, words):
+        eventually(f"node {node} logs {words!r}", lambda: words in self.log(node))
+
+    def context(self, identity=None):
+        context = ssl.create_default_context(cafile=self.ca)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        if identity:
+            context.load_cert_chain(*(self.folder / f"{identity}.{end}" for end in ("crt", "key")))
+        return context
+
+    def dial(self, port, context=None):
+        stream = eventually("a listener", lambda: socket.create_connection(("127.0.0.1", port), PATIENCE))
+        if context:
+            stream = context.wrap_socket(stream, server_hostname="127.0.0.1")
+        return self.closing.enter_context(stream)
+
+    def wire(self, node, login=None):
+        wire = Wire(self.dial(self.client_ports[node - 1], self.has_tls and self.context()))
+        assert not login or wire.ask(f"AUTH {login}") == "+OK"
+        return wire
+
+    def root(self, node):
+        return self.wire(node, f"admin {PASSWORD}")
+
+    def admin(self, node, **options):
+        """The administrator by redis-py."""
+        tls = {"ssl": True, "ssl_ca_certs": self.ca} if self.has_tls else {}
+        client = self.connect(node, username="admin", password=PASSWORD, **tls, **options)
+        return self.closing.enter_context(client)
+
+    def http(self, node, path, headers=None, identity=None):
+        connection = http.client.HTTPConnection("127.0.0.1", timeout=PATIENCE)
+        connection.sock = self.dial(self.http_ports[node - 1], self.has_tls and self.context(identity))
+        with contextlib.closing(connection):
+            connection.request("GET", path, headers=headers or {})
+            response = connection.getresponse()
+            return response.status, response.read().decode()

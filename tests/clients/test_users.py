@@ -1,0 +1,266 @@
+"""Users are the cluster's: the same on every node, whatever has happened to it."""
+
+import hashlib
+import shutil
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from protected import ADMIN, PASSWORD, SECRET, basic, eventually, rest_of
+
+ALL = (1, 2, 3)
+
+
+def test_a_change_is_obeyed_by_the_next_command_on_every_node(protected):
+    cluster = protected(ADMIN).start_all()
+    admins = [cluster.root(node) for node in ALL]
+    assert cluster.wire(1).ask("GET a").startswith("-NOAUTH")
+    assert admins[0].ask("ACL SETUSER ann on >pw +@all") == "+OK"
+    anns = [cluster.wire(node, "ann pw") for node in ALL * 2]
+    for n in range(12):
+        assert admins[n % 3].ask(f"ACL SETUSER ann resetkeys ~{n}:*") == "+OK"
+        for ann in anns:
+            assert ann.ask(f"SET {n}:a 1") == "+OK"
+            assert ann.ask(f"MGET {n}:a {n - 1}:a").startswith("-NOPERM")
+    assert [one["user"] for one in cluster.admin(2).client_list()].count("ann") == 2
+    latest = cluster.admin(2, decode_responses=True).acl_log(1)[0]
+    assert (latest["username"], latest["object"], latest["count"]) == ("ann", "10:a", 2)
+    assert admins[2].ask("CLIENT KILL USER ann") == ":2"
+    assert admins[0].ask("ACL DELUSER ann nobody") == ":1"
+    assert [rest_of(ann.stream) for ann in anns] == [b""] * 6
+
+
+def test_changes_made_at_once_on_all_nodes_are_each_applied_once(protected):
+    cluster = protected(ADMIN).start_all()
+
+    def grant(node):
+        admin = cluster.root(node)
+        return {admin.ask(f"ACL SETUSER ann (~{node}:{n})") for n in range(15)}
+
+    with ThreadPoolExecutor(3) as pool:
+        assert list(pool.map(grant, ALL)) == [{"+OK"}] * 3
+    for node in ALL:
+        granted = [selector[3] for selector in cluster.root(node).ask("ACL GETUSER ann")[-1]]
+        assert sorted(granted) == sorted(f"~{node}:{n}" for node in ALL for n in range(15))
+
+
+def test_a_node_that_was_away_obeys_the_newest_users(protected):
+    cluster = protected(ADMIN).start_all()
+    admin = cluster.root(2)
+    assert admin.ask("ACL SETUSER ann on >pw ~* +@all") == "+OK"
+    # Node 1 leads the partition that has the users. The request waits for it when it wakes.
+    ann = cluster.wire(1, "ann pw")
+    cluster.processes[1].send_signal(signal.SIGSTOP)
+    assert admin.ask("ACL SETUSER ann -set") == "+OK"
+    ann.send("SET a 1")
+    cluster.processes[1].send_signal(signal.SIGCONT)
+    assert ann.reply().startswith("-NOPERM")
+    for old, new, loses_disk in [("pw", "second", False), ("second", "third", True)]:
+        cluster.start_all().kill(3)
+        assert admin.ask(f"ACL SETUSER ann resetpass >{new}") == "+OK"
+        if loses_disk:
+            shutil.rmtree(cluster.folder / "data/node-3")
+        cluster.start(3)
+        early = cluster.wire(3)
+        early.send(f"AUTH ann {old}", "INCR a", "QUIT")
+        rest_of(early.stream)
+        assert cluster.start_all().wire(3, f"ann {new}").ask("GET a") == "$-1"
+
+
+def test_a_frozen_node_tells_a_new_user_from_a_removed_one_of_that_name(protected):
+    cluster = protected(ADMIN).start_all()
+    admin = cluster.root(1)
+    assert admin.ask("ACL SETUSER ann on >pw ~* +@all") == "+OK"
+    ann = cluster.wire(3, "ann pw")
+    cluster.processes[3].send_signal(signal.SIGSTOP)
+    assert [admin.ask("ACL DELUSER ann"), admin.ask("ACL SETUSER ann on >new ~* +@all")] == [":1", "+OK"]
+    ann.send("GET a")
+    cluster.processes[3].send_signal(signal.SIGCONT)
+    assert rest_of(ann.stream) == b""
+
+
+def test_a_node_that_takes_the_cluster_for_open_makes_no_user(protected):
+    cluster = protected("").start_all()
+    cluster.kill(3)
+    assert cluster.wire(1).ask("CONFIG SET requirepass pw") == "+OK"
+    cluster.kill(1)
+    cluster.kill(2)
+    cluster.start(3)
+    thief = cluster.wire(3)
+    assert thief.ask("ACL WHOAMI") == "default"
+    thief.send("ACL SETUSER thief on nopass +@all")
+    cluster.start_all()
+    assert b"+OK" not in rest_of(thief.stream)
+    admin = cluster.wire(3, "pw")
+    # Nor does a removed user, by what it has queued.
+    assert admin.ask("ACL SETUSER ann on >pw +@all") == "+OK"
+    ann = cluster.wire(2, "ann pw")
+    ann.send("MULTI", "ACL DELUSER ann", "ACL SETUSER ann", "EXEC")
+    rest_of(ann.stream)
+    assert admin.ask("ACL USERS") == ["default"]
+
+
+def test_a_node_without_a_majority_keeps_its_users_and_checks_logins_again(protected):
+    carts = "tables: [{ index: 2, mode: eventual, replicas: 3 }]\nlimits: { failover_wait: 1s }\n"
+    cluster = protected(carts).start_all()
+    admin = cluster.wire(1)
+    assert admin.ask("CONFIG SET requirepass old") == "+OK"
+    cluster.kill(3)
+    assert admin.ask("CONFIG SET requirepass new") == "+OK"
+    cluster.kill(1)
+    cluster.kill(2)
+    cluster.start(3)
+    assert cluster.wire(3).ask("GET a").startswith("-NOAUTH")
+    assert cluster.http(3, "/status")[0] == 401
+    thief = cluster.wire(3, "old")
+    assert "to confirm its users" in thief.ask("SET a 1")
+    assert "to confirm its users" in thief.ask("ACL SETUSER thief on nopass +@all")
+    assert [thief.ask("SELECT 2"), thief.ask("SET cart 1")] == ["+OK", "+OK"]
+    cluster.start_all()
+    assert rest_of(thief.stream) == b""
+    assert cluster.wire(3, "new").ask("ACL USERS") == ["default"]
+
+
+def test_the_later_word_stands_of_file_and_commands(protected, monkeypatch):
+    monkeypatch.setenv("BOB", "by-variable")
+    hashed = hashlib.sha256(b"by-hash").hexdigest()
+    bob = f'  - {{ name: bob, password: [{{ env: BOB }}, {{ sha256: "{hashed}" }}], rules: +ping }}\n'
+    cluster = protected(ADMIN + bob).start_all()
+    for password in ("by-variable", "by-hash"):
+        assert cluster.wire(2, f"bob {password}").ask("PING") == "+PONG"
+    assert cluster.root(1).ask("ACL DELUSER bob") == ":1"
+    assert cluster.root(1).ask("ACL SETUSER ann") == "+OK"
+    cluster.restart(*ALL)
+    assert cluster.root(3).ask("ACL USERS") == ["admin", "ann", "default"]
+    (cluster.folder / "admin.pass").write_text("rotated")
+    cluster.restart(3)
+    admin = cluster.wire(1)
+    eventually("node 1 takes it", lambda: admin.ask("AUTH admin rotated") == "+OK")
+    assert admin.ask("ACL USERS") == ["admin", "ann", "default"]
+    assert admin.ask("ACL LOAD") == "+OK"
+    assert cluster.wire(2, "admin rotated").ask("ACL USERS") == ["admin", "bob", "default"]
+
+
+def test_an_acl_file_is_saved_and_loaded(protected):
+    cluster = protected("acl_file: users.acl\n")
+    file = cluster.folder / "users.acl"
+    file.write_text(f"user admin on >{PASSWORD} ~* +@all -shutdown\n")
+    admin = cluster.start_all().root(1)
+    assert [admin.ask("ACL SETUSER ann (+get ~a)"), admin.ask("ACL SAVE")] == ["+OK", "+OK"]
+    saved = file.read_text()
+    assert saved.splitlines() == admin.ask("ACL LIST")
+    assert admin.ask("ACL DELUSER ann") == ":1"
+    cluster.restart(*ALL)
+    admin = cluster.root(2)
+    file.write_text(saved + "user bob on mistyped-password\n")
+    assert admin.ask("ACL LOAD").startswith("-ERR users.acl:4: rule 2: Syntax error.")
+    assert admin.ask("ACL USERS") == ["admin", "default"]
+    file.write_text(saved)
+    assert admin.ask("ACL LOAD") == "+OK"
+    assert cluster.root(3).ask("ACL LIST") == saved.splitlines()
+
+
+def test_rules_hold_for_what_a_client_is_in_the_midst_of(protected):
+    cluster = protected(ADMIN).start_all()
+    admin = cluster.root(1)
+    assert admin.ask("ACL SETUSER ann on >pw ~* &* +@all") == "+OK"
+    queued, waiting, monitor, lost, kept = (cluster.wire(2, "ann pw") for _ in range(5))
+    assert [queued.ask(line) for line in ("MULTI", "SET a 1", "SET b 1")][-1] == "+QUEUED"
+    waiting.send("BLPOP b 0")
+    watcher = cluster.admin(2)
+    eventually("it waits", lambda: watcher.info()["blocked_clients"])
+    lost.ask("SUBSCRIBE a b")
+    lost.reply()
+    kept.ask("SUBSCRIBE a")
+    assert monitor.ask("MONITOR") == "+OK"
+    assert admin.ask("ACL SETUSER ann resetkeys ~a resetchannels &a -monitor") == "+OK"
+    assert [rest_of(one.stream) for one in (waiting, monitor, lost)] == [b""] * 3
+    assert queued.ask("EXEC").startswith("-EXECABORT")
+    assert [admin.ask("EXISTS a b"), admin.ask("PUBLISH a hello")] == [":0", ":1"]
+    assert kept.reply() == ["message", "a", "hello"]
+    queued.send("RESET", "GET a")
+    assert [queued.reply(), queued.reply()[:7]] == ["+RESET", "-NOAUTH"]
+
+
+def test_a_script_has_its_callers_rights_wherever_it_runs(protected):
+    cluster = protected(ADMIN).start_all()
+    assert cluster.root(1).ask("ACL SETUSER ann on >pw ~ann:* +@all") == "+OK"
+    ann, own = cluster.wire(1, "ann pw"), cluster.keys("ann")
+    # At each leader, under locks, and on the thread for long scripts.
+    for keys, loops in [*(([key], 1) for key in own), (own, 1), (own, 20_000_000)]:
+        script = f"for i = 1, {loops} do end return redis.call('set', ARGV[1], 1)"
+        call = f'EVAL "{script}" {len(keys)} {" ".join(keys)}'
+        ann.send(f"{call} {keys[0]}", 'EVAL "return 1" 1 other', f"{call} {{{keys[0]}}}")
+        assert [ann.reply()[:13] for _ in range(3)] == ["+OK", "-NOPERM this ", "-ERR The user"]
+    assert cluster.root(1).ask("DBSIZE") == ":3"
+    assert cluster.root(1).ask("ACL LOG 1")[0][5] == "lua"
+
+
+def test_guessing_is_slow_over_any_number_of_connections(protected):
+    cluster = protected(ADMIN).start_all()
+    guessers = [cluster.wire(1) for _ in range(60)]
+    began = time.monotonic()
+    for guesser in guessers:
+        guesser.send("AUTH ann guess")
+    assert cluster.root(1).ask("PING") == "+PONG"
+    replies = [guesser.reply().split()[0] for guesser in guessers]
+    assert set(replies) == {"-WRONGPASS", "-TRYAGAIN"}
+    assert replies.count("-WRONGPASS") <= 2 * (6 + 5 * (time.monotonic() - began))
+
+
+def test_no_secret_is_shown_anywhere(protected):
+    lines = f"secret: {SECRET}\nhttp_token: {{ file: secret.pass }}\nlog: {{ level: trace }}\n"
+    cluster = protected(ADMIN + lines).start_all()
+    admin, monitor = cluster.root(1), cluster.root(1)
+    assert [admin.ask("CONFIG SET slowlog-log-slower-than 0"), monitor.ask("MONITOR")] == ["+OK"] * 2
+    secretive = [f"AUTH admin {PASSWORD}", "AUTH admin hush1", "HELLO 2 AUTH admin hush2",
+                 "ACL SETUSER ann >hush3", "CONFIG SET hz 10 requirepass hush4"]
+    for line in [*secretive, "MULTI", *secretive, "EXEC", "ECHO end"]:
+        admin.ask(line)
+    cluster.wait_log(1, "a login as admin from 127.0.0.1")
+    shown = [cluster.http(1, path, basic("admin", PASSWORD)) for path in ("/status", "/metrics")]
+    while "ECHO" not in shown[-1]:
+        shown.append(monitor.reply())
+    shown += [admin.ask(line) for line in ("SLOWLOG GET 100", "CONFIG GET *", "ACL LOG", "ACL LIST")]
+    shown = str([shown, cluster.admin(1).info("all"), *map(cluster.log, ALL)])
+    assert "(redacted)" in shown and "secret has a secret in the clear" in shown
+    assert [secret for secret in (PASSWORD, SECRET, "hush") if secret in shown] == []
+    for lines in ("requirepass: 4711", "users: ann >4711", "users: [ann >4711]", "secret: { x4711 }",
+                  "users: [{ name: a, rules: on 4711 }]", "users: [{ name: a, password:4711 }]"):
+        cluster.configure(lines)
+        checked = cluster.tool("node", "--check")
+        assert checked.returncode == 2 and "cluster.yaml:11:" in checked.stderr
+        assert "4711" not in checked.stderr
+
+
+def test_a_node_does_not_listen_beyond_loopback_with_open_ports(protected):
+    cluster = protected("")
+    for lines, lacks in [("", ["requirepass:", "secret:"]), (ADMIN, ["secret:"]),
+                         ("tls: { dir: certs, clients: optional }", ["requirepass:"]),
+                         ("tls: { dir: certs }", []), (ADMIN + "secret: { file: secret.pass }", []),
+                         ("insecure: true", [])]:
+        cluster.configure(f"bind: 0.0.0.0\n{lines}")
+        told = cluster.tool("node", "--id", 1, *([] if lacks else ["--check"]))
+        assert told.returncode == (2 if lacks else 0), told.stderr
+        assert [line for line in ("requirepass:", "secret:") if line in told.stderr] == lacks
+    cluster.configure("insecure: true")
+    cluster.start_all().wait_log(1, "`insecure: true`")
+    assert "`insecure: true`" in cluster.http(1, "/status")[1]
+    rebound = {"Host": "evil.example", "User-Agent": "Mozilla/5.0", "Sec-Fetch-Site": "same-origin"}
+    assert cluster.http(1, "/put?key=a&value=1", rebound)[0] == 403
+    for made_up in ({"Authorization": "Bearer x"}, basic("default", "x")):
+        assert cluster.http(1, "/put?key=a&value=1", {**rebound, **made_up})[0] == 403
+    image = {"Host": "0.0.0.0:1", "User-Agent": "Mozilla/5.0"}
+    assert cluster.http(1, "/put?key=a&value=1", image)[0] == 403
+    assert cluster.http(1, "/put?key=a&value=1", {**rebound, "Host": "localhost:1"})[0] == 200
+
+
+def test_a_slip_in_the_file_does_not_leave_a_node_open(protected):
+    cluster = protected("")
+    for line, said in [("requirepass: #abc", "in quotes"),
+                       ('users: [{ name: ann, rules: "nopass +acl" }]', "for the user ann"),
+                       ('users: [{ name: default, rules: "nopass ~* +@all" }]', "for the user default"),
+                       ('users: [{ name: default, rules: "nopass ~* +@all -@admin" }]', None)]:
+        cluster.configure(f"bind: 0.0.0.0\nsecret: {{ file: secret.pass }}\n{line}")
+        told = cluster.tool("node", "--id", 1, "--check")
+        assert said in told.stderr if said else told.returncode == 0, told.stderr

@@ -1,0 +1,171 @@
+//! Access control side by side with redis-server: categories, random rules, and what they allow.
+
+use crate::generator::{Dice, Generator, names};
+use crate::harness::{Client, Cluster, Process, Protocol, show};
+use crate::number;
+use crate::sides::{Sides, start_redis};
+use quorate::command::argv::ArgvBuf;
+use quorate::command::spec;
+use std::collections::BTreeSet;
+
+/// A connection to each side.
+struct Pair([Client; 2]);
+
+impl Pair {
+    /// Two pairs, of which ours are at different nodes.
+    fn start() -> Option<([Pair; 2], Cluster, Process)> {
+        if !Sides::can_start() {
+            eprintln!("SKIPPED: redis-server is not installed");
+            return None;
+        }
+        let (cluster, (port, redis)) = (Cluster::start_in_memory(), start_redis());
+        let pair = |id| {
+            Pair([
+                cluster.connect(id),
+                Client::connect(port, Protocol::Resp2).expect("redis-server"),
+            ])
+        };
+        Some(([pair(2), pair(3)], cluster, redis))
+    }
+
+    fn ask(&mut self, words: &[&str]) -> [String; 2] {
+        self.0.each_mut().map(|client| show(&client.ask(words)))
+    }
+
+    #[track_caller]
+    fn same(&mut self, words: &[&str]) -> String {
+        let [ours, theirs] = self.ask(words);
+        assert_eq!(ours, theirs, "{words:?}");
+        ours
+    }
+
+    fn names(&mut self, words: &[&str]) -> [BTreeSet<String>; 2] {
+        self.0.each_mut().map(|client| redis::from_redis_value(client.ask(words).unwrap()).unwrap())
+    }
+
+    fn common(&mut self, words: &[&str]) -> BTreeSet<String> {
+        let [ours, theirs] = self.names(words);
+        &ours & &theirs
+    }
+}
+
+#[test]
+fn every_command_is_in_the_categories_of_redis() {
+    let Some(([mut pair, _], _cluster, _redis)) = Pair::start() else { return };
+    pair.same(&["ACL", "CAT"]);
+    let known = pair.common(&["COMMAND", "LIST"]);
+    assert!(known.len() > 300);
+    for category in pair.common(&["ACL", "CAT"]) {
+        let [ours, theirs] = pair.names(&["ACL", "CAT", &category]);
+        assert_eq!(&(&ours ^ &theirs) & &known, BTreeSet::new(), "@{category}");
+    }
+}
+
+const OTHER_RULES: &str = "allkeys resetkeys allchannels resetchannels allcommands nocommands clearselectors &a* &b \
+    >other <other #12 +select|1 +GET|k1 -get|a +config|nothing +config|get|a +nothing +@nothing %X~a (on) (+get what";
+
+/// Commands that the generator does not make.
+const OTHER_COMMANDS: &str = "publish a1 b,publish c a1,spublish b a,subscribe b a2 c,psubscribe a*,psubscribe a1*,\
+    ssubscribe c,sunsubscribe c,select 1,select 2,config get a,client id,acl whoami,eval a 1 k1,eval_ro a 2 k1 k2,hello";
+
+fn rule(dice: &mut Dice, commands: &[&str], categories: &[&str]) -> String {
+    let sign = dice.pick(&["+", "+", "-"]);
+    match dice.below(12) {
+        0..3 => format!("{sign}@{}", dice.pick(categories)),
+        3..5 => format!("{sign}{}", dice.pick(commands)),
+        5..10 => [
+            dice.pick(&["~", "%R~", "%W~", "%rw~"]),
+            dice.pick(&["k*", "*[0-2]", "?1", "[^k]*", "*[3-9]", "?*"]),
+        ]
+        .concat(),
+        10 => format!("(+@{} {} &c)", dice.pick(categories), dice.pick(&["~*1", "%R~?*", "%W~?*"])),
+        _ => dice.pick(&OTHER_RULES.split(' ').collect::<Vec<_>>()).to_owned(),
+    }
+}
+
+/// Whether a request is malformed so that it has no keys, or sorts by patterns. Redis looks at the rights to
+/// those only while it runs the command.
+fn may_differ(words: &[&str], ours: &str, admin: &mut Pair) -> bool {
+    let argv = ArgvBuf::from_iter(words);
+    let finds_keys = spec::find(argv.argv())
+        .and_then(|spec| spec.data())
+        .is_some_and(|data| data.reach.is_some());
+    // Redis overlooks the key of a `PFMERGE` without sources.
+    let is_overlooked = words.len() == 2 && words[0].eq_ignore_ascii_case("pfmerge");
+    is_overlooked || ours.contains("option of SORT") || finds_keys && admin.0[0].ask(words).is_err()
+}
+
+#[test]
+fn random_rules_allow_and_deny_the_same() {
+    let Some(([mut admin, mut user], _cluster, _redis)) = Pair::start() else { return };
+    let seed = number("QUORATE_DIFFERENTIAL_SEED", 1) as u64;
+    let (known, categories) = (admin.common(&["COMMAND", "LIST"]), admin.common(&["ACL", "CAT"]));
+    let [commands, categories] =
+        [&known, &categories].map(|names| names.iter().map(String::as_str).collect::<Vec<_>>());
+    let generated = names().filter(|name| known.contains(&name.to_lowercase())).collect();
+    let (mut dice, mut generator) = (Dice(seed), Generator::new(seed, &generated));
+    let (mut allowed, mut denied) = (0, 0);
+    for _ in 0..100 {
+        admin.same(&[
+            "ACL",
+            "SETUSER",
+            "u",
+            "reset",
+            "on",
+            ">pw",
+            dice.pick(&["+@all", "+@all", "+@fast"]),
+        ]);
+        for _ in 0..4 {
+            let rules = [(); 2].map(|()| rule(&mut dice, &commands, &categories)).join(" ");
+            admin.same(
+                &["ACL", "SETUSER", "u"].into_iter().chain(rules.split(' ')).collect::<Vec<_>>(),
+            );
+        }
+        user.same(&["AUTH", "u", "pw"]);
+        let requests = generator.round(150).into_iter().flat_map(|step| step.requests);
+        let requests: Vec<Vec<String>> = requests
+            .filter_map(|words| {
+                words
+                    .into_iter()
+                    .map(|word| String::from_utf8(word).ok().filter(|word| !word.contains('\0')))
+                    .collect()
+            })
+            .collect();
+        let requests =
+            requests.iter().map(|words| words.iter().map(String::as_str).collect::<Vec<_>>());
+        for words in requests.chain(OTHER_COMMANDS.split(',').map(|line| line.split(' ').collect()))
+        {
+            let [ours, theirs] = admin.ask(&[&["ACL", "DRYRUN", "u"], &words[..]].concat());
+            // A denial repeats only the beginning of a long key.
+            if !ours.bytes().take(128).eq(theirs.bytes().take(128)) {
+                assert!(
+                    may_differ(&words, &ours, &mut admin),
+                    "{words:?}: {ours}, not {theirs}, for {:?}",
+                    admin.ask(&["ACL", "LIST"])
+                );
+            } else if ours.contains("no permissions") {
+                assert!(user.same(&words).contains("NOPERM"), "{words:?}");
+                denied += 1;
+            }
+            allowed += usize::from(ours == "OK");
+        }
+    }
+    assert!(allowed > 2_000 && denied > 2_000, "{allowed} allowed, {denied} denied");
+}
+
+#[test]
+fn logins_and_subcommands_are_answered_in_the_words_of_redis() {
+    let Some(([mut pair, _], _cluster, _redis)) = Pair::start() else { return };
+    let lines = "auth a;auth default a;auth a b;auth a b c;acl list;acl getuser default;acl getuser a;acl whoami;\
+        acl setuser a on >x >y ~a* %R~b %W~b %W~c &c* +@all -get (+get ~z*);acl getuser a;acl list;acl users;\
+        acl deluser default;acl cat a;acl cat a b;acl genpass 0;acl genpass a;acl log a;acl log -1;acl log reset;\
+        acl dryrun b get a;acl dryrun a b;acl dryrun a get;client kill user b;auth a y;acl whoami;get a;get z;\
+        eval return(redis.call('get','a')) 0;eval return(redis.pcall('incr','c')) 0;\
+        eval return(redis.call('publish','a','b')) 0;eval return(redis.acl_check_cmd('get','a')) 0;\
+        eval return(redis.acl_check_cmd('get','z')) 0;sort a by b*;sort a get #;sort a by nosort;\
+        multi;incr d;exec;acl setuser a off -exec;multi;exec;auth a x;config set requirepass x;reset;\
+        get a;get;nothing;hello 3;hello 2 auth default y;multi;exec;auth y;auth x;acl deluser a b";
+    for line in lines.split(';') {
+        pair.same(&line.split(' ').collect::<Vec<_>>());
+    }
+}
