@@ -1,0 +1,12 @@
+# Three hosts, with users and TLS on every port. Paths start at /etc/quorate, where the unit and the
+# container run the node. The cluster.yaml at the top of the project explains every field.
+cluster: quorate
+nodes:
+  - { id: 1, host: quorate-1, client: 7001, peer: 7101, http: 7201 }
+  - { id: 2, host: quorate-2, client: 7001, peer: 7101, http: 7201 }
+  - { id: 3, host: quorate-3, client: 7001, peer: 7101, http: 7201 }
+bind: 0.0.0.0
+data: /var/lib/quorate
+tls: { dir: certs }
+users:
+  - { name: admin, password: { file: admin.pass }, rules: "~* &* +@all" }

@@ -1,0 +1,27 @@
+# Three nodes on one machine; README.md has the steps before `docker compose up`.
+x-node: &node
+  build: { context: .., dockerfile: deploy/Containerfile }
+  restart: on-failure
+  read_only: true
+  cap_drop: [ALL]
+  group_add: ["${KEYS_GROUP:?the number of the group that may read certs and admin.pass}"]
+  ulimits: { nofile: 65536, core: 0 }
+
+services:
+  quorate-1:
+    <<: *node
+    command: --role node --id 1
+    ports: ["127.0.0.1:7001:7001", "127.0.0.1:7201:7201"]
+    volumes: [".:/etc/quorate:ro", "data-1:/var/lib/quorate"]
+  quorate-2:
+    <<: *node
+    command: --role node --id 2
+    ports: ["127.0.0.1:7002:7001", "127.0.0.1:7202:7201"]
+    volumes: [".:/etc/quorate:ro", "data-2:/var/lib/quorate"]
+  quorate-3:
+    <<: *node
+    command: --role node --id 3
+    ports: ["127.0.0.1:7003:7001", "127.0.0.1:7203:7201"]
+    volumes: [".:/etc/quorate:ro", "data-3:/var/lib/quorate"]
+
+volumes: { data-1: {}, data-2: {}, data-3: {} }
