@@ -171,7 +171,7 @@ fn walk(data: &[u8]) -> Result<(), Damaged> {
 
 /// Commits every intent, so that what was prepared is run.
 fn commit_all(replica: &mut Replica<Redis>) {
-    let txns: Vec<TxnId> = replica.intents().keys().copied().collect();
+    let txns: Vec<TxnId> = replica.intents().iter().map(|(txn, _)| *txn).collect();
     for txn in txns {
         replica.apply(Mutation::Decide(txn, Verdict::Commit), LATER, &mut Vec::new());
     }

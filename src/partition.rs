@@ -7,6 +7,7 @@
 //! ```text
 //!  Lock    ── locks, reads ─────────────▶ Granted      unlogged: goes with Coordinator and term
 //!  Prepare ── locks, logs the intent ───▶ Voted        committed once all voters have
+//!  Votes   ── of all others: the same as Decide        between the leaders of few participants
 //!  Decide  ── applies it, unlocks ──────▶ Applied      once its mark is in the log
 //!  Poll    ── refuses unless prepared ──▶ the vote     when a vote is missing
 //! ```
@@ -48,11 +49,12 @@ use crate::store::waiters::{Waiter, Waiters};
 use crate::txn::claims::claims_of;
 use crate::txn::coordinator::DECIDE_MAX_MS;
 use crate::txn::lock_table::{LockTable, Released};
+use crate::txn::maps::TxnMap;
 use crate::txn::protocol::{
     Acquire, Claim, Granule, Knowledge, Lock, Participants, Prepare, Referral, Ticket,
     ToCoordinator, ToLocks, ToPartition, Verdict,
 };
-use commit::Deferred;
+use commit::{Deferred, VoteExchange};
 use inquiry::Inquiry;
 use journal::{Completion, Journal, OpWaiter};
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,17 +72,17 @@ pub const RESOLVE_INHERITED_AFTER_MS: u64 = 200;
 pub const REPEAT_AFTER_MS: u64 = 300;
 const _: () = assert!(RESOLVE_INHERITED_AFTER_MS < REPEAT_AFTER_MS);
 
-/// A prepare is turned away that comes so long after its link was last known to be in touch.
-pub const PREPARE_LATE_MS: u64 = 1_000;
+/// No prepare gets its locks so long after its link was last known to be in touch.
+pub const PREPARE_LATE_MS: u64 = QUEUED_MAX_MS + 1_000;
 
 /// A voter refuses a prepare that has waited so long for its locks; a live Coordinator tries again.
-const QUEUED_MAX_MS: u64 = 3_000;
+pub const QUEUED_MAX_MS: u64 = 3_000;
 
 /// Reads no longer overtake the commit of a sole participant that is on its way for so long.
 const STALLED_AFTER_MS: u64 = 1_000;
 
 // By the time that a client hears of an unknown outcome, each prepare holds reads back or is refused.
-const _: () = assert!(PREPARE_LATE_MS + QUEUED_MAX_MS + STALLED_AFTER_MS < DECIDE_MAX_MS);
+const _: () = assert!(PREPARE_LATE_MS + STALLED_AFTER_MS < DECIDE_MAX_MS);
 
 /// For how many of a Coordinator's transactions a partition without copies remembers how each of
 /// them ended, whatever the Coordinator says: about a second of one that is busy.
@@ -251,7 +253,7 @@ pub struct Partition<M> {
     /// Its log; none if there is one copy only, in memory.
     journal: Option<Box<Journal>>,
     locks: LockTable,
-    held: BTreeMap<TxnId, LockOwner>,
+    held: TxnMap<LockOwner>,
     queued: BTreeMap<Ticket, QueuedRequest>,
     /// The ticket under which a transaction waits.
     tickets: BTreeMap<TxnId, Ticket>,
@@ -263,6 +265,7 @@ pub struct Partition<M> {
     busy: BTreeSet<TxnId>,
     /// At the last tick an intent had been in doubt for longer than its client waits.
     is_stuck: bool,
+    exchange: VoteExchange,
     inquiries: BTreeMap<TxnId, Inquiry>,
     /// As a primary: the voters that have not answered its poll.
     polls: BTreeMap<TxnId, Participants>,
@@ -337,13 +340,14 @@ impl<M: Machine> Partition<M> {
             replica,
             journal,
             locks: LockTable::default(),
-            held: BTreeMap::new(),
+            held: TxnMap::default(),
             queued: BTreeMap::new(),
             tickets: BTreeMap::new(),
             deferred: Vec::new(),
             referrals: Vec::new(),
             busy: BTreeSet::new(),
             is_stuck: false,
+            exchange: VoteExchange::default(),
             inquiries: BTreeMap::new(),
             polls: BTreeMap::new(),
             repeat_at: 0,
@@ -402,6 +406,7 @@ impl<M: Machine> Partition<M> {
             && self.queued.is_empty()
             && self.tickets.is_empty()
             && self.deferred.is_empty()
+            && self.exchange.is_empty()
             && self.inquiries.is_empty()
             && self.polls.is_empty()
             && self.confirmations.is_empty()
@@ -506,8 +511,8 @@ impl<M: Machine> Partition<M> {
         if !self.heard || !self.is_led_here() || self.replica.intents().is_empty() {
             return;
         }
-        let intents = self.replica.intents().values().filter(|intent| !intent.is_applied());
-        let claims: Vec<Claim> = intents.flat_map(|intent| intent.claims()).collect();
+        let intents = self.replica.intents().iter().filter(|(_, intent)| !intent.is_applied());
+        let claims: Vec<Claim> = intents.flat_map(|(_, intent)| intent.claims()).collect();
         let Some(news) = self.replica.tables_mut().news_mut() else { return };
         for Claim { granule, access } in claims {
             match granule {
@@ -761,7 +766,11 @@ impl<M: Machine> Partition<M> {
             match self.replica.knowledge(txn) {
                 // This replica has applied it in an earlier office, or is a copy of one that had.
                 Some(Knowledge::Committed) => self.mark(txn, Verdict::Commit),
-                _ => self.hold(txn, age, claims, None, 0),
+                _ => {
+                    self.hold(txn, age, claims, None, 0);
+                    // What the last leader has told the Coordinator is not known.
+                    self.cast_vote(txn, true);
+                }
             }
         }
     }
@@ -772,7 +781,7 @@ impl<M: Machine> Partition<M> {
         for ticket in waiting {
             self.cancel(ticket, effects);
         }
-        let holding: Vec<TxnId> = self.held.keys().copied().collect();
+        let holding: Vec<TxnId> = self.held.iter().map(|(txn, _)| *txn).collect();
         for txn in holding {
             self.release(txn, effects);
         }
@@ -780,6 +789,7 @@ impl<M: Machine> Partition<M> {
         self.replica.abandon_backup();
         *self.replica.waiters_mut() = Waiters::default();
         self.tickets.clear();
+        self.exchange = VoteExchange::default();
         self.inquiries.clear();
         self.polls.clear();
         self.confirmations.clear();

@@ -43,6 +43,10 @@ pub enum Rule {
     IntentsAreAppliedOnce,
     /// A voter remembers a commit until its primary has logged it.
     VotersRemember,
+    /// A leader that counts votes itself commits with the last of them.
+    CommitNeedsAllVotes,
+    /// The floor by which a participant confirms commits lies below all its intents.
+    FloorsStopAtIntents,
     /// Attempts that are forgotten, below their Coordinator's floor, prepare no more.
     FloorClosesAttempts,
     /// A decision to commit counts only over the primary's own live intent.
@@ -112,7 +116,7 @@ pub enum Rule {
 
 impl Rule {
     /// Every rule.
-    pub const ALL: [Rule; 48] = [
+    pub const ALL: [Rule; 50] = [
         Rule::LocksAreAuthoritative,
         Rule::WoundThroughCoordinator,
         Rule::OlderWounds,
@@ -130,6 +134,8 @@ impl Rule {
         Rule::OutcomeBeforeNextWrite,
         Rule::IntentsAreAppliedOnce,
         Rule::VotersRemember,
+        Rule::CommitNeedsAllVotes,
+        Rule::FloorsStopAtIntents,
         Rule::FloorClosesAttempts,
         Rule::CommitNeedsIntent,
         Rule::FirstDecisionStands,

@@ -9,6 +9,7 @@ pub mod claims;
 pub mod coordinator;
 pub mod lock_queue;
 pub mod lock_table;
+pub mod maps;
 pub mod patience;
 pub mod protocol;
 pub mod share;

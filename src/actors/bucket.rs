@@ -41,6 +41,7 @@ use crate::ids::{NodeId, Now, PartitionId};
 use crate::memory::{self, Calm};
 use crate::net::listen::TcpStream;
 use crate::net::packet::Packet;
+use crate::partition::QUEUED_MAX_MS;
 use crate::partition::bucket::{self as core, Executed, Outbox, Parked};
 use crate::pubsub::announcements::Hearer;
 use actix::fut::ActorFuture;
@@ -375,11 +376,14 @@ impl Handler<ForPartitions> for Bucket {
 
     fn handle(&mut self, told: ForPartitions, _: &mut Context<Self>) {
         let now = self.look();
-        let is_late = told.until.is_some_and(|until| (self.clock)().may_be_past(until));
+        let ends_within =
+            |ms| told.until.is_some_and(|until| (self.clock)().plus(ms).may_be_past(until));
+        let is_late = ends_within(QUEUED_MAX_MS);
+        let time_left = is_late && !ends_within(0);
         for (to, message) in told.messages {
             self.failpoint.pass(|| Point::heard_by_partition(&message));
             match is_late {
-                true => self.core.handle_late(to, message, now, &mut self.out),
+                true => self.core.handle_late(to, message, time_left, now, &mut self.out),
                 false => self.core.handle(to, message, now, &mut self.out),
             }
         }

@@ -48,12 +48,18 @@ points! {
     PrepareSent = "prepare.sent",
     /// A participant is asked to prepare, and nothing is logged.
     PrepareHeard = "prepare.heard",
-    /// A participant's intent is durable, and it has not voted.
+    /// A participant's intent is durable, or applied by direct votes, and the Coordinator has no replies.
     PrepareLogged = "prepare.logged",
     /// A vote has gone to the Coordinator on another node.
     VoteSent = "vote.sent",
     /// A vote has come, and the Coordinator has not counted it.
     VoteHeard = "vote.heard",
+    /// An intent with direct votes is durable, and the other leaders are not told.
+    ExchangeBegun = "exchange.begun",
+    /// A vote has gone to a leader on another node.
+    ExchangeSent = "exchange.sent",
+    /// Another leader's vote has come, and is not counted.
+    ExchangeHeard = "exchange.heard",
     /// The Coordinator knows of the commit, and has told neither client nor participants.
     CommitKnown = "commit.known",
     /// The client is answered, and no participant hears of the outcome.
@@ -117,6 +123,7 @@ impl Point {
                 Some(if *deciding { Point::DecideHeard } else { Point::OutcomeHeard })
             }
             ToPartition::Poll { asker: Some(_), .. } => Some(Point::PollHeard),
+            ToPartition::Votes { .. } => Some(Point::ExchangeHeard),
             ToPartition::Applied { .. } => Some(Point::AppliedHeard),
             _ => None,
         }
@@ -152,6 +159,9 @@ impl Point {
             }
             partition::PartitionEffect::Partition(_, ToPartition::Polled { .. }) => {
                 Some(Point::PollLogged)
+            }
+            partition::PartitionEffect::Partition(_, ToPartition::Votes { .. }) => {
+                Some(Point::ExchangeBegun)
             }
             partition::PartitionEffect::Partition(_, ToPartition::Applied { .. }) => {
                 Some(Point::OutcomeApplied)
@@ -193,6 +203,7 @@ impl Point {
                 let point = if decide.deciding { Point::DecideSent } else { Point::OutcomeSent };
                 commits.then_some(point)
             }
+            Packet::Partition(_, ToPartition::Votes { .. }) => Some(Point::ExchangeSent),
             Packet::Partition(_, ToPartition::Applied { .. }) => Some(Point::AppliedSent),
             Packet::Partition(_, ToPartition::Poll { asker: Some(_), .. }) => Some(Point::PollSent),
             Packet::Ready => Some(Point::ReadySent),

@@ -26,7 +26,7 @@ use crate::ids::{PartitionId, Slot, TableIndex};
 use crate::store::number::parse_int;
 use crate::store::tables::Access;
 use crate::store::tables::KeyHasher;
-use crate::txn::protocol::{Claim, Granule, Mode, Share, Work};
+use crate::txn::protocol::{Claim, Granule, Mode, Participants, Share, Work};
 use std::collections::BTreeMap;
 
 /// Where a command is asked: what turns its keys into places.
@@ -352,8 +352,9 @@ fn in_order(
     shares: &BTreeMap<PartitionId, Share>,
     placed: Vec<(PartitionId, u32)>,
 ) -> PieceLayout {
-    let order: BTreeMap<PartitionId, u32> = shares.keys().copied().zip(0..).collect();
-    let piece = |(partition, op)| Piece { share: order[&partition], op };
+    let order: Participants = shares.keys().copied().collect();
+    let piece =
+        |(partition, op)| Piece { share: order.partition_point(|id| *id < partition) as u32, op };
     PieceLayout { merge, pieces: placed.into_iter().map(piece).collect() }
 }
 

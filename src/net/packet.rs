@@ -272,7 +272,11 @@ impl Extent<'_> {
                 self.partition(*from)?;
                 *txn
             }
-            ToPartition::Applied { txns, from } => {
+            ToPartition::Applied { floors, txns, from } => {
+                self.partition(*from)?;
+                return floors.iter().chain(txns).try_for_each(|txn| self.node(txn.node));
+            }
+            ToPartition::Votes { txns, from } => {
                 self.partition(*from)?;
                 return txns.iter().try_for_each(|txn| self.node(txn.node));
             }
@@ -489,7 +493,7 @@ mod tests {
         let voted = |partition, time| {
             Packet::Coordinator(ToCoordinator::Voted { txn: txn(1), partition, time, vote: None })
         };
-        let applied = ToPartition::Applied { txns: vec![txn(1), txn(4)], from: some };
+        let applied = ToPartition::Applied { floors: vec![txn(1)], txns: vec![txn(4)], from: some };
         let inquire = ToPartition::Inquire { txn: txn(1), asker: none };
         let relay = |to, id, message| Packet::Relay(NodeId(to), Relayed::Partition(id, message));
         let ask = ToPartition::Inquire { txn: txn(1), asker: some };

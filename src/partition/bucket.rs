@@ -498,15 +498,19 @@ impl<M: Machine> Bucket<M> {
 
     /// The same of a node that has been out of touch. It may have told a client that an outcome is
     /// unknown, and no vote may commit that transaction behind the client's next read.
+    /// While there is `time_left`, though too little for a queue, a prepare of free keys is taken.
     pub fn handle_late(
         &mut self,
         to: PartitionId,
         message: ToPartition,
+        time_left: bool,
         now: Now,
         out: &mut Outbox,
     ) {
         match (&message, self.partition(to)) {
-            (ToPartition::Prepare(prepare), Some(partition)) if prepare.voters > 0 => {
+            (ToPartition::Prepare(prepare), Some(partition))
+                if prepare.voters > 0 && (!time_left || partition.would_queue(prepare)) =>
+            {
                 partition.refuse(prepare.txn, &mut out.effects);
             }
             _ => self.handle(to, message, now, out),

@@ -1,11 +1,14 @@
 //! The participant's and the primary's side of the commit protocol: what each message means, what is
 //! proposed for it, and what follows once that is applied.
 
+mod exchange;
 mod outcomes;
 mod polls;
 mod showing;
 mod upkeep;
 mod votes;
+
+pub(super) use self::exchange::VoteExchange;
 
 use super::{Neighbours, Partition, PartitionEffect};
 use crate::batch::machine::Machine;
@@ -94,7 +97,10 @@ impl<M: Machine> Partition<M> {
                 }
                 self.on_known(txn, None, knowledge, now, neighbours, effects);
             }
-            ToPartition::Applied { txns, from } => self.on_applied(txns, from, now, effects),
+            ToPartition::Applied { floors, txns, from } => {
+                self.on_applied(floors, txns, from, now, effects)
+            }
+            ToPartition::Votes { txns, from } => self.on_votes(&txns, from, effects),
         }
     }
 
@@ -218,7 +224,11 @@ impl<M: Machine> Partition<M> {
             // Who waits for a grant is deferred until all of it is applied.
             Completion::Nothing | Completion::Reply(_) | Completion::Grant(_) => {}
             Completion::Vote(txn) => match applied {
-                Applied::Voted(replies) => self.vote(txn, Some(replies), effects),
+                Applied::Voted(replies) => {
+                    self.vote(txn, Some(replies), effects);
+                    self.cast_vote(txn, false);
+                }
+                Applied::Prepared => self.cast_vote(txn, true),
                 Applied::TooMuch => self.too_much(txn, effects),
                 _ => self.vote_against(txn, effects),
             },

@@ -99,6 +99,17 @@ pub(super) struct ProposedEntry {
     given_back: u64,
 }
 
+impl ProposedEntry {
+    fn new(
+        position: Position,
+        since: u64,
+        completions: Vec<Completion>,
+        marks: Vec<OutcomeMark>,
+    ) -> Self {
+        ProposedEntry { position, since, completions, marks, given_back: 0 }
+    }
+}
+
 /// What became of an operation that was proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpOutcome {
@@ -265,6 +276,7 @@ impl Journal {
             Mutation::Prepare(prepare, claims) => self.writer.prepare(&prepare, claims),
             Mutation::Decide(txn, verdict) => self.writer.decide(txn, verdict),
             Mutation::Applied(txns, from) => self.writer.applied(&txns, from),
+            Mutation::Floors(floors, from) => self.writer.floors(&floors, from),
             Mutation::Began(node, life) => self.writer.began(node, life),
         }
         self.completions.push(completion);
@@ -318,13 +330,7 @@ impl Journal {
         let entry = EntryWriter::new().take_behind(&self.marks, stamp);
         if let Some(position) = self.group.propose(entry) {
             let (completions, marks) = (Vec::new(), std::mem::take(&mut self.marks));
-            self.flights.push_back(ProposedEntry {
-                position,
-                since: mono,
-                completions,
-                marks,
-                given_back: 0,
-            });
+            self.flights.push_back(ProposedEntry::new(position, mono, completions, marks));
         }
     }
 
@@ -394,13 +400,7 @@ impl Journal {
         self.batch = None;
         match self.leads.then(|| self.group.propose(entry)).flatten() {
             Some(position) => {
-                self.flights.push_back(ProposedEntry {
-                    position,
-                    since: mono,
-                    completions,
-                    marks,
-                    given_back: 0,
-                });
+                self.flights.push_back(ProposedEntry::new(position, mono, completions, marks));
                 Vec::new()
             }
             None => {
@@ -441,6 +441,7 @@ impl<M: Machine> Partition<M> {
         if let Some(Journal { unlocked, settled, .. }) = self.journal.as_deref_mut() {
             while unlocked.pop_front_if(|(proposed, _)| proposed <= settled).is_some() {}
         }
+        self.send_votes(effects);
         self.run_deferred(now, effects);
         self.serve_referrals(now, effects);
         result

@@ -78,6 +78,7 @@ enum SectionKind {
     Began = 6,
     Share = 7,
     Marks = 8,
+    Floors = 9,
 }
 
 /// Gathers mutations for the next entry. Recycled: [`EntryWriter::take`] leaves it empty, with its
@@ -169,7 +170,16 @@ impl EntryWriter {
 
     /// A participant has applied commits that are remembered here.
     pub fn applied(&mut self, txns: &[TxnId], from: PartitionId) {
-        self.section(SectionKind::Applied, |out| {
+        self.confirmations(SectionKind::Applied, txns, from);
+    }
+
+    /// The same of all commits below these floors.
+    pub fn floors(&mut self, floors: &[TxnId], from: PartitionId) {
+        self.confirmations(SectionKind::Floors, floors, from);
+    }
+
+    fn confirmations(&mut self, kind: SectionKind, txns: &[TxnId], from: PartitionId) {
+        self.section(kind, |out| {
             txns.iter().for_each(|txn| put_txn(out, *txn));
             out.extend_from_slice(&from.0.to_le_bytes());
         });
@@ -270,6 +280,8 @@ pub enum Section<'a> {
     Decide(TxnId, Verdict),
     /// A participant's confirmations.
     Applied(Vec<TxnId>, PartitionId),
+    /// A participant's floors.
+    Floors(Vec<TxnId>, PartitionId),
     /// A node's new life.
     Began(NodeId, Incarnation),
 }
@@ -321,7 +333,12 @@ impl<'a> Entry<'a> {
                 read_outcome(content).map(|(txn, verdict)| Section::Decide(txn, verdict))
             }
             kind if kind == SectionKind::Marks as u8 => read_marks(content),
-            kind if kind == SectionKind::Applied as u8 => read_applied(content),
+            kind if kind == SectionKind::Applied as u8 => {
+                read_confirmations(content).map(|(txns, from)| Section::Applied(txns, from))
+            }
+            kind if kind == SectionKind::Floors as u8 => {
+                read_confirmations(content).map(|(floors, from)| Section::Floors(floors, from))
+            }
             kind if kind == SectionKind::Began as u8 => read_began(content),
             kind if kind == SectionKind::Share as u8 => {
                 PreparedShare::read(content, at).map(Section::Share)
@@ -363,7 +380,7 @@ fn read_outcome(content: &[u8]) -> Option<(TxnId, Verdict)> {
     Some((txn, verdict))
 }
 
-fn read_applied(content: &[u8]) -> Option<Section<'_>> {
+fn read_confirmations(content: &[u8]) -> Option<(Vec<TxnId>, PartitionId)> {
     let (mut rest, from) = content.split_last_chunk::<2>()?;
     let mut txns = Vec::with_capacity(rest.len() / TXN_BYTES);
     while !rest.is_empty() {
@@ -371,7 +388,7 @@ fn read_applied(content: &[u8]) -> Option<Section<'_>> {
         txns.push(txn);
         rest = behind;
     }
-    Some(Section::Applied(txns, PartitionId(u16::from_le_bytes(*from))))
+    Some((txns, PartitionId(u16::from_le_bytes(*from))))
 }
 
 fn read_began(content: &[u8]) -> Option<Section<'_>> {

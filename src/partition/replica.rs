@@ -16,17 +16,20 @@
 //! the leader refuse what it would otherwise propose.
 
 mod ends;
+mod intents;
 mod locked;
+mod outcomes;
 mod rehearsal;
 mod state;
 
+pub use self::intents::Intent;
+pub use self::outcomes::{Outcome, Outcomes};
+
 use crate::batch::machine::{AnswerBytes, Machine, Scope, TooMuch, may_answer_too_much, too_long};
 use crate::batch::refusal::Refusal;
-use crate::batch::runs::Runs;
 use crate::batch::{Batch, Laid, Layout, Op, Replies};
-use crate::ids::{Age, Incarnation, Millis, NodeId, PartitionId, TableIndex, TxnId};
+use crate::ids::{Incarnation, Millis, NodeId, PartitionId, TableIndex, TxnId};
 use crate::partition::record::{Entry, Section};
-use crate::rules::{Rule, kept};
 use crate::store::collection::Thresholds;
 use crate::store::key_state::KeyState;
 use crate::store::pages::Damaged;
@@ -34,15 +37,10 @@ use crate::store::tables::Access;
 use crate::store::tables::{KeyHasher, Tables};
 use crate::store::waiters::{Waiter, Waiters};
 use crate::store::watches::Watches;
-use crate::txn::protocol::{
-    Claim, Granule, Knowledge, Participants, Prepare, Prepared, Verdict, Watched,
-};
-use crate::txn::share::{ClaimRef, Claims, PackedClaims, PrepareHead};
+use crate::txn::maps::TxnMap;
+use crate::txn::protocol::{Claim, Granule, Knowledge, Prepare, Verdict, Watched};
 use ends::Ends;
 use locked::Locked;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry as Place;
 use std::marker::PhantomData;
 
 /// One change of a replica, as the log holds it.
@@ -59,6 +57,8 @@ pub enum Mutation<'a> {
     Decide(TxnId, Verdict),
     /// A participant has applied commits that are remembered here.
     Applied(Vec<TxnId>, PartitionId),
+    /// The same of all commits below these floors.
+    Floors(Vec<TxnId>, PartitionId),
     /// A node began a life: nothing of its earlier ones may prepare any more.
     Began(NodeId, Incarnation),
 }
@@ -70,6 +70,8 @@ pub enum Applied {
     Done,
     /// A prepared share's replies.
     Voted(Replies),
+    /// A prepared share that gives its replies as it is committed.
+    Prepared,
     /// Refused: the transaction is over, an intent of another one is in the way, or a vote stands.
     Refused,
     /// A prepared share whose replies are too long: it is not to be committed.
@@ -118,60 +120,6 @@ const CONTRADICTED: &str = "the abort of a commit that is applied here, for anot
 /// Bytes of buffers that are kept for the next entry's replies.
 pub const ANSWERS_BYTES_KEPT: usize = 1 << 20;
 
-/// The same for a reply that no client waits for.
-const UNHEARD_BYTES_KEPT: usize = 256;
-
-/// An uncommitted write of a prepared transaction, and the keys it keeps locked.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Intent {
-    /// Its age, for the locks of a new leader.
-    pub age: Age,
-    /// The participant that answers for the outcome.
-    pub primary: PartitionId,
-    /// All participants, the voters first.
-    pub participants: Participants,
-    /// How many of them are voters.
-    voters: u16,
-    /// The life of the primary's node in which it prepared.
-    pub primary_life: Incarnation,
-    /// A participant's writes survive a loss of power, so this intent and its end do.
-    pub synced: bool,
-    /// When it was prepared.
-    pub since: Millis,
-    /// The keys locked, those only read among them.
-    claims: PackedClaims,
-    writes: Writes,
-}
-
-/// What a commit does.
-#[derive(Debug, Serialize, Deserialize)]
-enum Writes {
-    /// A share, as the log has it, run as of the moment of its prepare: its keys do not change in
-    /// between, so it does what it would have done then. Only the replica that replies evaluates it
-    /// twice.
-    Share(#[serde(with = "serde_bytes")] Box<[u8]>),
-    /// The outcome of a script.
-    Outcome(Vec<Write>),
-    /// Nothing more: it is committed, and the tables show it.
-    Applied,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-enum Write {
-    State(KeyState),
-    /// An operation on the whole partition, run at the commit: its outcome is not a few keys.
-    Run(Box<Batch>),
-}
-
-/// A commit that other participants may still ask about.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Outcome {
-    /// Participants that have not confirmed.
-    pub unconfirmed: Participants,
-    /// When it was logged.
-    pub since: Millis,
-}
-
 /// A replica of one partition.
 #[derive(Debug)]
 pub struct Replica<M> {
@@ -179,11 +127,10 @@ pub struct Replica<M> {
     tables: Tables,
     /// Where shares are evaluated before they are intents. Empty between uses.
     scratch: Tables,
-    /// Boxed, as a map moves what it holds about.
-    intents: BTreeMap<TxnId, Box<Intent>>,
+    intents: TxnMap<Intent>,
     /// What the intents lock.
     locked: Locked,
-    outcomes: BTreeMap<TxnId, Outcome>,
+    outcomes: Outcomes,
     /// Transactions that are over, by the log.
     finished: Ends,
     /// The stamp of the latest mutation.
@@ -206,9 +153,9 @@ impl<M: Machine> Replica<M> {
             id,
             tables: Tables::new(hasher),
             scratch: Tables::new(hasher),
-            intents: BTreeMap::new(),
+            intents: TxnMap::default(),
             locked: Locked::default(),
-            outcomes: BTreeMap::new(),
+            outcomes: Outcomes::default(),
             finished: Ends::default(),
             stamp: Millis(0),
             heard: Ends::default(),
@@ -236,12 +183,12 @@ impl<M: Machine> Replica<M> {
     }
 
     /// Intents by transaction.
-    pub fn intents(&self) -> &BTreeMap<TxnId, Box<Intent>> {
+    pub fn intents(&self) -> &TxnMap<Intent> {
         &self.intents
     }
 
     /// Commits that are not confirmed by all participants.
-    pub fn outcomes(&self) -> &BTreeMap<TxnId, Outcome> {
+    pub fn outcomes(&self) -> &Outcomes {
         &self.outcomes
     }
 
@@ -379,7 +326,7 @@ impl<M: Machine> Replica<M> {
         match self.intents.get(&txn) {
             Some(intent) if intent.is_applied() => Some(Knowledge::Committed),
             Some(_) => Some(Knowledge::Undecided),
-            None if self.outcomes.contains_key(&txn) => Some(Knowledge::Committed),
+            None if self.outcomes.contains(txn) => Some(Knowledge::Committed),
             None => self.ended(txn).map(Knowledge::from),
         }
     }
@@ -464,6 +411,7 @@ impl<M: Machine> Replica<M> {
                 }
                 Section::Marks(marks) => {
                     self.stamp = self.stamp.max(stamp);
+                    self.prefetch_intents(marks.iter().map(|(txn, _)| txn));
                     if !marks.iter().all(|(txn, verdict)| self.mark(txn, verdict)) {
                         return Err(Damaged::new(at, CONTRADICTED));
                     }
@@ -471,6 +419,7 @@ impl<M: Machine> Replica<M> {
                 }
                 Section::Decide(txn, verdict) => Mutation::Decide(txn, verdict),
                 Section::Applied(txns, from) => Mutation::Applied(txns, from),
+                Section::Floors(floors, from) => Mutation::Floors(floors, from),
                 Section::Began(node, life) => Mutation::Began(node, life),
             };
             answers.applied.push(self.apply(mutation, stamp, &mut Vec::new()));
@@ -563,14 +512,11 @@ impl<M: Machine> Replica<M> {
             Mutation::Prepare(prepare, claims) => self.prepare(*prepare, claims),
             Mutation::Decide(txn, verdict) => self.decide(txn, verdict),
             Mutation::Applied(txns, from) => {
-                for txn in txns {
-                    if let Place::Occupied(mut outcome) = self.outcomes.entry(txn) {
-                        outcome.get_mut().unconfirmed.retain(|id| *id != from);
-                        if outcome.get().unconfirmed.is_empty() {
-                            outcome.remove();
-                        }
-                    }
-                }
+                txns.into_iter().for_each(|txn| self.outcomes.confirm(txn, from));
+                Applied::Done
+            }
+            Mutation::Floors(floors, from) => {
+                floors.into_iter().for_each(|floor| self.outcomes.confirm_below(floor, from));
                 Applied::Done
             }
             Mutation::Began(node, life) => {
@@ -588,317 +534,6 @@ impl<M: Machine> Replica<M> {
         let mut locked = M::scope(op.head.code) == Scope::Partition;
         M::keys(op, &mut |table, key| locked |= self.locks_key(table, key));
         locked
-    }
-
-    /// Whether an intent locks the key, if only for reading.
-    pub fn locks_key(&self, table: TableIndex, key: &[u8]) -> bool {
-        self.locked.may_lock(self.tables.hasher().hash(key))
-            && self.intents.values().any(|intent| intent.claims_key((table, key)))
-    }
-
-    /// Whether an intent locks what is claimed, in a way that cannot be shared.
-    fn locks(&self, claim: ClaimRef<'_>) -> bool {
-        let hasher = self.tables.hasher();
-        let may = claim.key.is_none_or(|(_, key)| self.locked.may_lock(hasher.hash(key)));
-        let locked = || self.intents.values().flat_map(|intent| intent.claims.borrow().iter());
-        may && locked().any(|other| {
-            let meet = other.key == claim.key || other.key.is_none() || claim.key.is_none();
-            meet && other.access.max(claim.access) == Access::Write
-        })
-    }
-
-    fn add_intent(&mut self, txn: TxnId, intent: Box<Intent>) {
-        self.locked.lock(intent.claims.borrow(), self.tables.hasher());
-        let replaced = self.intents.insert(txn, intent);
-        assert!(replaced.is_none(), "a transaction prepares here once");
-    }
-
-    fn take_intent(&mut self, txn: TxnId) -> Option<Box<Intent>> {
-        let intent = self.intents.remove(&txn)?;
-        self.locked.unlock(intent.claims.borrow(), self.tables.hasher());
-        Some(intent)
-    }
-
-    /// Makes a prepare an intent, stamped as the latest mutation is.
-    fn prepare(&mut self, prepare: Prepare, claims: &[Claim]) -> Applied {
-        let head = PrepareHead::from(&prepare);
-        let claims = PackedClaims::of(claims);
-        let writes = match prepare.work {
-            Prepared::Share(share) => {
-                let mut bytes = Vec::new();
-                share.batch.write_down(&mut bytes);
-                let participants = prepare.participants.into_iter();
-                let ops = (share.batch.laid(), &bytes[..]);
-                return self.prepare_share(head, participants, claims.borrow(), ops, true);
-            }
-            Prepared::Images(images) => images.into_iter().map(Write::State).collect(),
-            Prepared::Whole(batch, images) => {
-                let whole = Write::Run(Box::new(batch));
-                let images = images.into_iter().map(Write::State);
-                std::iter::once(whole).chain(images).collect()
-            }
-        };
-        if self.intents.contains_key(&head.txn) {
-            return Applied::Voted(Replies::default());
-        }
-        if !self.may_prepare(head, claims.borrow()) {
-            return Applied::Refused;
-        }
-        self.intend(head, prepare.participants, claims, Writes::Outcome(writes));
-        Applied::Voted(Replies::default())
-    }
-
-    /// The same of a share of operations, which come laid out and as they are written. `replies`:
-    /// whether a client waits for theirs.
-    fn prepare_share(
-        &mut self,
-        head: PrepareHead,
-        participants: impl Iterator<Item = PartitionId>,
-        claims: Claims<'_>,
-        (ops, bytes): (Laid<'_>, &[u8]),
-        replies: bool,
-    ) -> Applied {
-        if self.intents.contains_key(&head.txn) {
-            return Applied::Voted(self.replies_of(head.txn));
-        }
-        if !self.may_prepare(head, claims) {
-            return Applied::Refused;
-        }
-        let participants: Participants = participants.collect();
-        let (since, replies) = (self.moment_of(head), replies && head.replies);
-        // What looks at a whole partition replies as of before the share, so that is rehearsed.
-        let is_keyed = || ops.heads(0, ops.len()).all(|op| M::scope(op.code) == Scope::Keys);
-        if is_sole(head, &participants) && is_keyed() {
-            self.finished.finish(head.txn, Verdict::Commit);
-            if replies {
-                return Applied::Voted(self.run_share(ops, since));
-            }
-            self.run_writes(ops, since);
-            return Applied::Voted(Replies::default());
-        }
-        let replies = match replies {
-            true => self.evaluate(ops, since),
-            false => Ok(Replies::default()),
-        };
-        self.intend(head, participants, claims.into(), Writes::Share(bytes.into()));
-        match replies {
-            Ok(replies) => Applied::Voted(replies),
-            Err(TooMuch) if head.voters > 0 => Applied::Voted(untold::<M>(ops)),
-            Err(TooMuch) => Applied::TooMuch,
-        }
-    }
-
-    /// The moment as of which a share runs.
-    fn moment_of(&self, head: PrepareHead) -> Millis {
-        head.checked.map_or(self.stamp, |checked| checked.min(self.stamp))
-    }
-
-    /// What an intent that is not applied replies: its keys are locked, so it is what it replied when
-    /// it was prepared.
-    pub fn replies_of(&mut self, txn: TxnId) -> Replies {
-        let share = self.intents.get(&txn).and_then(|intent| match &intent.writes {
-            Writes::Share(bytes) => Some((Runs::read(bytes, 0)?.to_batch().ok()?, intent.since)),
-            Writes::Outcome(_) | Writes::Applied => None,
-        });
-        let Some((batch, since)) = share else { return Replies::default() };
-        self.evaluate(batch.laid(), since).unwrap_or_else(|_| untold::<M>(batch.laid()))
-    }
-
-    fn may_prepare(&mut self, head: PrepareHead, claims: Claims<'_>) -> bool {
-        let PrepareHead { txn, done_below, .. } = head;
-        self.finished.done_below(txn.node, txn.incarnation, done_below);
-        if kept(Rule::LatePreparesAreRefused) && self.finished.is_over(txn) {
-            return false;
-        }
-        !kept(Rule::LocksAreAuthoritative) || !claims.iter().any(|claim| self.locks(claim))
-    }
-
-    /// Keeps an intent. That of a sole participant is committed with that.
-    fn intend(
-        &mut self,
-        head: PrepareHead,
-        participants: Participants,
-        claims: PackedClaims,
-        writes: Writes,
-    ) {
-        let PrepareHead { txn, age, primary, primary_life, synced, voters, .. } = head;
-        let since = self.moment_of(head);
-        if is_sole(head, &participants) {
-            self.write(writes, since);
-            return self.finished.finish(txn, Verdict::Commit);
-        }
-        let intent = Intent {
-            age,
-            primary,
-            participants,
-            voters,
-            primary_life,
-            synced,
-            claims,
-            since,
-            writes,
-        };
-        self.add_intent(txn, Box::new(intent));
-    }
-
-    fn decide(&mut self, txn: TxnId, verdict: Verdict) -> Applied {
-        let intent = self.intents.get(&txn);
-        let has_voted = intent.is_some_and(|intent| intent.voters().contains(&self.id));
-        let verdict = match (verdict, self.knowledge(txn)) {
-            (Verdict::Abort, _) if has_voted && kept(Rule::FirstRecordStands) => {
-                return Applied::Refused;
-            }
-            _ if intent.is_some() => verdict,
-            (Verdict::Commit, _) if !kept(Rule::CommitNeedsIntent) => Verdict::Commit,
-            (_, Some(Knowledge::Committed)) if kept(Rule::FirstDecisionStands) => {
-                return Applied::Stands(Verdict::Commit);
-            }
-            _ => Verdict::Abort,
-        };
-        self.mark(txn, verdict);
-        Applied::Stands(verdict)
-    }
-
-    /// Ends an attempt whose outcome is certain. False if the tables contradict it, which takes a
-    /// voter that has lost what it had logged.
-    fn mark(&mut self, txn: TxnId, verdict: Verdict) -> bool {
-        self.finished.finish(txn, verdict);
-        let Some(intent) = self.take_intent(txn) else { return true };
-        if verdict == Verdict::Abort {
-            return !intent.is_applied();
-        }
-        let unconfirmed = intent.askers(self.id);
-        if !unconfirmed.is_empty() {
-            self.outcomes.insert(txn, Outcome { unconfirmed, since: self.stamp });
-        }
-        self.write(intent.writes, intent.since);
-        true
-    }
-
-    /// Applies the writes of an intent that is known to be committed, ahead of the log.
-    pub fn apply_early(&mut self, txn: TxnId) {
-        let Some(intent) = self.intents.get_mut(&txn) else { return };
-        let left = match &intent.writes {
-            Writes::Share(bytes) if !kept(Rule::IntentsAreAppliedOnce) => {
-                Writes::Share(bytes.clone())
-            }
-            _ => Writes::Applied,
-        };
-        let (writes, since) = (std::mem::replace(&mut intent.writes, left), intent.since);
-        self.write(writes, since);
-    }
-
-    /// Runs a share that is committed, for a client that waits.
-    fn run_share(&mut self, ops: Laid<'_>, stamp: Millis) -> Replies {
-        let (mut replies, mut answered) = (Replies::default(), AnswerBytes::default());
-        let mut rest = ops.iter();
-        while let Some(op) = rest.next() {
-            self.tables.begin(stamp, M::access(op.head.code));
-            M::run(&op, &mut self.tables, stamp, &mut replies.bytes);
-            if answered.end(&mut replies).is_err() {
-                rest.for_each(|op| self.run_write(&op, stamp));
-                return untold::<M>(ops);
-            }
-        }
-        replies
-    }
-
-    /// Runs what operations write, their replies long given.
-    fn run_writes(&mut self, ops: Laid<'_>, stamp: Millis) {
-        ops.iter().for_each(|op| self.run_write(&op, stamp));
-    }
-
-    fn run_write(&mut self, op: &Op<'_>, stamp: Millis) {
-        if M::access(op.head.code) == Access::Write {
-            self.tables.begin(stamp, Access::Write);
-            M::run(op, &mut self.tables, stamp, &mut self.unheard);
-            self.unheard.clear();
-            self.unheard.shrink_to(UNHEARD_BYTES_KEPT);
-        }
-    }
-
-    /// Changes the tables as a commit does, as of its prepare: replicas do it at different times.
-    fn write(&mut self, writes: Writes, since: Millis) {
-        match writes {
-            Writes::Share(bytes) => {
-                let mut layout = std::mem::take(&mut self.layout);
-                let ops = Runs::read(&bytes, 0).and_then(|runs| runs.lay_out(&mut layout).ok());
-                assert!(ops.is_some(), "an intent holds what was read when it was prepared");
-                if let Some(ops) = ops {
-                    self.run_writes(ops, since);
-                }
-                self.layout = layout;
-            }
-            Writes::Outcome(writes) => {
-                for write in writes {
-                    match write {
-                        Write::State(image) => {
-                            self.tables.begin(since, Access::Write);
-                            self.tables.install(image);
-                        }
-                        Write::Run(batch) => self.run_writes(batch.laid(), since),
-                    }
-                }
-            }
-            Writes::Applied => {}
-        }
-    }
-}
-
-/// [`Prepare::is_sole`], of one that is read from the log.
-fn is_sole(head: PrepareHead, participants: &[PartitionId]) -> bool {
-    head.voters == 1 && participants.len() == 1
-}
-
-/// In the place of replies that have turned out too long when the vote could not be taken back.
-fn untold<M: Machine>(ops: Laid<'_>) -> Replies {
-    let mut replies = Replies::default();
-    for op in ops.iter() {
-        M::refuse(&too_long::<M>(op.head), &mut replies.bytes);
-        replies.end();
-    }
-    replies
-}
-
-impl Intent {
-    /// The participants whose prepares commit it; none if a decision does.
-    pub fn voters(&self) -> &[PartitionId] {
-        self.participants.get(..usize::from(self.voters)).unwrap_or(&self.participants)
-    }
-
-    /// Whether it is committed and the tables show it, though the log does not say so yet.
-    pub fn is_applied(&self) -> bool {
-        matches!(self.writes, Writes::Applied)
-    }
-
-    /// The participants that may ask `own` for the outcome: all ask the primary, and that asks the
-    /// voters.
-    fn askers(&self, own: PartitionId) -> Participants {
-        if own == self.primary && kept(Rule::OutcomesAreRemembered) {
-            return self.participants.iter().copied().filter(|id| *id != own).collect();
-        }
-        let is_polled = own != self.primary && self.voters().contains(&own);
-        Participants::from_iter((is_polled && kept(Rule::VotersRemember)).then_some(self.primary))
-    }
-
-    /// The participants that `own` may ask, and that remember a commit for it.
-    pub fn asked_by(&self, own: PartitionId) -> Participants {
-        match own == self.primary {
-            true => self.voters().iter().copied().filter(|id| *id != own).collect(),
-            false => Participants::from_slice(&[self.primary]),
-        }
-    }
-
-    /// The keys locked, those only read among them.
-    pub fn claims(&self) -> Vec<Claim> {
-        self.claims.borrow().iter().map(Claim::from).collect()
-    }
-
-    fn claims_key(&self, (table, key): (TableIndex, &[u8])) -> bool {
-        self.claims
-            .borrow()
-            .iter()
-            .any(|claim| claim.key.is_none_or(|claimed| claimed == (table, key)))
     }
 }
 

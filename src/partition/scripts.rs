@@ -331,6 +331,7 @@ fn prepare_from(
     let images = images_from(&args.key("images", String::new())?);
     let (primary_life, done_below) = (Incarnation(args.key("life", 1)?), args.key("below", 0)?);
     let (synced, voters) = (args.key("synced", false)?, args.key("voters", 0)?);
+    let is_direct = args.key("direct", false)?;
     let mut share = share(args, own, hasher, versions)?;
     share.claims.extend(images.iter().map(|image| Claim {
         granule: Granule::Key(image.table, image.key.clone()),
@@ -354,6 +355,7 @@ fn prepare_from(
         term: (term > 0).then_some(Term(term)),
         work,
         done_below,
+        is_direct,
     };
     Ok((prepare, claims))
 }
@@ -377,7 +379,7 @@ fn contents(replica: &Replica<Redis>) -> Vec<String> {
     if lines.is_empty() {
         lines.push("no keys".to_owned());
     }
-    for (txn, intent) in replica.intents() {
+    for (txn, intent) in replica.intents().iter() {
         lines.push(format!(
             "{}intent of {}, prepared at {}, primary p{}: {}",
             if intent.is_applied() { "applied " } else { "" },
@@ -387,7 +389,7 @@ fn contents(replica: &Replica<Redis>) -> Vec<String> {
             claims(&intent.claims())
         ));
     }
-    for (txn, outcome) in replica.outcomes() {
+    for (txn, outcome) in &replica.outcomes().by_commit() {
         let waits = list(outcome.unconfirmed.iter().map(|id| format!("p{id}")));
         lines.push(format!("commit of {}, not confirmed by {waits}", name(*txn)));
     }
@@ -475,7 +477,11 @@ fn to_partition(message: &ToPartition) -> String {
         ToPartition::Knows { txn, from, knowledge } => {
             format!("p{from} knows of {}: {}", name(*txn), known(*knowledge))
         }
-        ToPartition::Applied { txns, from } => format!("p{from} has applied {}", names(txns)),
+        ToPartition::Applied { floors, txns, from } => {
+            let floors = floors.iter().map(|floor| format!("all below t{}", floor.sequence));
+            format!("p{from} has applied {}", list(floors.chain(txns.iter().copied().map(name))))
+        }
+        ToPartition::Votes { txns, from } => format!("p{from} votes for {}", names(txns)),
         ToPartition::Lock(lock) => format!("lock {}", name(lock.txn)),
         ToPartition::Extend(lock, _) => format!("lock more for {}", name(lock.txn)),
         ToPartition::Refer(referral) => format!("show the keys of {}", name(referral.lock.txn)),

@@ -44,6 +44,8 @@ fn caught_by(rule: Rule) -> CaughtBy {
         Rule::OutcomeBeforeNextWrite | Rule::IntentsAreAppliedOnce => {
             Scripted(voting::a_write_follows_a_commit_at_once)
         }
+        Rule::CommitNeedsAllVotes => Scripted(voting::one_of_three_prepares_is_lost),
+        Rule::FloorsStopAtIntents => Scripted(voting::later_commits_are_confirmed_first),
         Rule::VotersRemember => Scripted(voting::a_primary_polls_after_the_next_transaction),
         Rule::FloorClosesAttempts => {
             Scripted(voting::a_prepare_comes_when_its_refusal_is_forgotten)

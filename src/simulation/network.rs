@@ -76,6 +76,9 @@ pub(super) fn to_clients(
 
 impl World {
     pub(super) fn send(&mut self, from: Actor, to: Actor, message: Message) {
+        if (self.loses)(&message) {
+            return;
+        }
         if let (Some(one), Some(other)) = (from.node(), to.node()) {
             if self.is_down(one, other) || self.suspected.contains(&(one, other)) {
                 self.relay(from, to, &message);

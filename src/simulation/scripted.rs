@@ -261,7 +261,7 @@ pub(super) fn a_prepare_for_locks_of_an_earlier_term() -> Result<(), String> {
 /// client writes what it read. A client that reads the second key after that write comes before and
 /// after the transaction.
 pub(super) fn a_key_read_changes_before_the_rest_is_written() -> Result<(), String> {
-    let mut run = Run::new()?;
+    let mut run = Run::indirect()?;
     run.hold(Actor::Coordinator(COORDINATOR), Actor::Bucket(1, 0));
     run.ask(&BOTH, READ_AND_APPEND, COORDINATOR);
     run.pass_time(MOMENT_MS);
@@ -306,7 +306,7 @@ pub(super) fn a_lock_comes_when_its_attempt_is_over() -> Result<(), String> {
 /// which tells the primary that those before are over.
 pub(super) fn a_participant_asks_after_the_next_transaction() -> Result<(), String> {
     let id = PartitionId(2);
-    let mut run = Run::new()?;
+    let mut run = Run::indirect()?;
     let writing = run.ask(&[0, 1, 2], APPEND, COORDINATOR);
     run.until(SOON_MS, |run| run.is_locked(2, id))?;
     run.hold(Actor::Coordinator(COORDINATOR), Actor::Bucket(2, 0));
@@ -322,7 +322,7 @@ pub(super) fn a_participant_asks_after_the_next_transaction() -> Result<(), Stri
 
 /// A participant has lost patience and asked the primary, which is asked to prepare only then.
 pub(super) fn a_prepare_comes_after_the_end() -> Result<(), String> {
-    let mut run = Run::new()?;
+    let mut run = Run::indirect()?;
     run.hold(Actor::Coordinator(COORDINATOR), Actor::Bucket(0, 0));
     run.ask(&BOTH, APPEND, COORDINATOR);
     run.until(SOON_MS, |run| run.is_locked(1, PartitionId(1)))?;
@@ -384,7 +384,7 @@ pub(super) fn a_disk_of_a_leader_hangs() -> Result<(), String> {
 /// The Coordinator and primary of a transaction does not reach its other participant any more when it
 /// has committed. Others reach both of them.
 pub(super) fn a_commit_goes_by_way_of_a_third_node() -> Result<(), String> {
-    let mut run = Run::new()?;
+    let mut run = Run::indirect()?;
     let writing = run.ask(&BOTH, APPEND, 0);
     run.until(SOON_MS, |run| run.is_locked(1, PartitionId(1)))?;
     run.hold(Actor::Coordinator(0), Actor::Bucket(1, 0));
@@ -404,7 +404,7 @@ pub(super) fn a_commit_goes_by_way_of_a_third_node() -> Result<(), String> {
 pub(super) fn a_pipeline_waits_through_a_vain_transfer() -> Result<(), String> {
     let (id, leader) = (PartitionId(1), Actor::Bucket(1, 0));
     let grants = (Actor::Locks(1), leader);
-    let mut run = Run::new()?;
+    let mut run = Run::indirect()?;
     run.ask(&BOTH, APPEND, COORDINATOR);
     run.until(SOON_MS, |run| run.is_locked(1, id))?;
     run.hold(Actor::Coordinator(COORDINATOR), leader);
@@ -517,7 +517,7 @@ pub(super) fn a_commit_is_told_to_one_of_two() -> Result<(), String> {
 #[test]
 fn what_waits_for_the_whole_partition_waits_for_its_next_holder() {
     let (leader, grants) = (Actor::Bucket(0, 0), (Actor::Locks(0), Actor::Bucket(0, 0)));
-    let mut run = Run::new().unwrap();
+    let mut run = Run::indirect().unwrap();
     run.hold(leader, Actor::Coordinator(COORDINATOR));
     let first = run.ask(&BOTH, APPEND_ALONE, COORDINATOR);
     run.until(SOON_MS, |run| run.is_locked(0, PartitionId(0))).unwrap();

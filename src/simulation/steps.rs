@@ -78,6 +78,8 @@ pub(super) struct Story {
     at: usize,
     /// Whether its first key is watched.
     watched: bool,
+    /// Whether it counts as too large for direct votes.
+    is_large: bool,
     rival: Rival,
 }
 
@@ -91,8 +93,14 @@ enum Rival {
     Transaction,
 }
 
-const PLAIN: Story =
-    Story { code: APPEND, keys: &TXN_KEYS, at: COORDINATOR, watched: false, rival: Rival::None };
+const PLAIN: Story = Story {
+    code: APPEND,
+    keys: &TXN_KEYS,
+    at: COORDINATOR,
+    watched: false,
+    is_large: false,
+    rival: Rival::None,
+};
 
 pub(super) const GATHERED: Story = Story { code: APPEND_REST_IF_EVEN, ..PLAIN };
 const DECIDED: Story = Story { code: APPEND_AS_ONE, ..PLAIN };
@@ -130,6 +138,18 @@ impl Run {
     /// A cluster at rest, in which some transactions have been.
     pub(super) fn new() -> Result<Run, String> {
         Run::of(Kind::Replicated)
+    }
+
+    /// The same, in which votes go to the Coordinator alone, as those of large transactions do.
+    pub(super) fn indirect() -> Result<Run, String> {
+        let mut run = Run::new()?;
+        run.count_as_large();
+        Ok(run)
+    }
+
+    fn count_as_large(&mut self) {
+        self.world.direct_voters_max = 1;
+        self.world.coordinators.iter_mut().for_each(|one| one.limit_direct_voters(1));
     }
 
     pub(super) fn of(kind: Kind) -> Result<Run, String> {
@@ -173,6 +193,9 @@ impl Run {
 
     /// Asks for a story's transaction, and for its rival.
     fn begin(&mut self, story: Story) {
+        if story.is_large {
+            self.count_as_large();
+        }
         let first = TXN_KEYS[0];
         let id = partition_of(first);
         let leader = self.world.leader(story.at, id);
@@ -518,6 +541,11 @@ fn a_write_struck_at_any_step_is_whole() {
 #[test]
 fn a_write_coordinated_where_its_primary_is_led_is_whole() {
     survives(Story { at: 0, ..PLAIN });
+}
+
+#[test]
+fn a_write_whose_votes_only_the_coordinator_counts_is_whole() {
+    survives(Story { is_large: true, ..PLAIN });
 }
 
 #[test]

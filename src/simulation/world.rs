@@ -102,6 +102,10 @@ pub(super) struct World {
     pub(super) queues: BTreeMap<(Actor, Actor), VecDeque<Message>>,
     /// What is delivered late: nothing of it before that time.
     pub(super) slow: BTreeMap<(Actor, Actor), u64>,
+    /// Which messages are lost although their links stand.
+    pub(super) loses: fn(&Message) -> bool,
+    /// Transactions with more voters count as large.
+    pub(super) direct_voters_max: usize,
     /// Pairs (smaller first) that cannot reach each other.
     pub(super) cut: BTreeSet<(usize, usize)>,
     /// Nodes that have not noticed yet that another one is out of reach.
@@ -154,6 +158,8 @@ impl World {
             coordinators: Vec::new(),
             queues: BTreeMap::new(),
             slow: BTreeMap::new(),
+            loses: |_| false,
+            direct_voters_max: [1, 4, 2][(seed % 3) as usize],
             cut: BTreeSet::new(),
             unnoticed: BTreeSet::new(),
             suspected: BTreeSet::new(),
@@ -278,6 +284,7 @@ impl World {
         let life = self.lives[node];
         let mut coordinator =
             Transactions::new(node_id(node), life, self.topologies[node].view(), hasher(), 20_000);
+        coordinator.limit_direct_voters(self.direct_voters_max);
         let strength = Strength { copies: DATA as u8, survives: Survives::Power };
         for id in (0..PARTITIONS as u16).map(PartitionId) {
             if self.kind.is_replicated(id) {

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  Read    Lock everywhere ─ all Granted ─▶ Confirm everywhere ─ all held ─▶ reply
-//!  Write   Prepare everywhere ─ all Voted ─▶ reply, tell the outcome ([`voting`])
+//!  Write   Prepare everywhere ─ all Voted ─▶ reply; tell the outcome unless votes are direct ([`voting`])
 //!  Gather  Lock everywhere ─ all Granted ─▶ evaluate the script here ─▶ Prepare with the outcome, as Write
 //!  Ask     Lock everywhere ─ all Granted ─▶ conclude from the answers ─▶ Prepare what follows, as Write
 //! ```
@@ -60,6 +60,9 @@ pub const DECIDE_MAX_MS: u64 = 6_000;
 /// carries the node's links, about a tenth of a second for so many.
 pub const GATHERED_KEYS_MAX: usize = 32_768;
 
+/// Up to so many voters tell each other their votes. The messages grow with the square of their number.
+const DIRECT_VOTERS_MAX: usize = 4;
+
 /// Commits remembered for participants whose primary died before it could tell them.
 const COMMITS_REMEMBERED: usize = 1 << 16;
 
@@ -111,6 +114,7 @@ pub struct Transactions<M> {
     active: BTreeMap<u64, Box<Txn>>,
     /// The latest commits by a decision, oldest first, for [`ToCoordinator::Inquire`].
     committed: VecDeque<TxnId>,
+    direct_voters_max: usize,
     wait_ms: u64,
     patience: Patience,
     counts: TxnCounts,
@@ -256,6 +260,7 @@ impl<M: Machine> Transactions<M> {
             next: 1,
             active: BTreeMap::new(),
             committed: VecDeque::new(),
+            direct_voters_max: DIRECT_VOTERS_MAX,
             wait_ms,
             patience: Patience::default(),
             counts: TxnCounts::default(),
@@ -277,6 +282,12 @@ impl<M: Machine> Transactions<M> {
     /// Transactions that have not ended.
     pub fn active(&self) -> usize {
         self.active.len()
+    }
+
+    /// Treats transactions with more voters than this as large ones: a simulation has few partitions.
+    #[cfg(test)]
+    pub fn limit_direct_voters(&mut self, max: usize) {
+        self.direct_voters_max = max;
     }
 
     /// Says where keys lie.
@@ -528,6 +539,8 @@ impl<M: Machine> Transactions<M> {
         let (mut participants, waiting): (Participants, Awaiting) =
             txn.work.shares.iter().map(|(id, _)| *id).partition(votes);
         let voters = participants.len() as u16;
+        let is_direct =
+            waiting.is_empty() && (2..=self.direct_voters_max).contains(&participants.len());
         participants.extend_from_slice(&waiting);
         let (synced, done_below) = (self.survives_power(&txn.work), self.done_below());
         let mut later = VoterPrepares::new();
@@ -544,6 +557,7 @@ impl<M: Machine> Transactions<M> {
                 term,
                 work,
                 done_below,
+                is_direct,
             });
             match votes(&id) || voters > 0 && !kept(Rule::VotersPrepareLast) {
                 true => later.push((id, prepare)),

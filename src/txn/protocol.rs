@@ -198,9 +198,18 @@ pub enum ToPartition {
     /// From a participant to the primary, and from the primary to the other voters: these commits
     /// are in the log here, so the sender will not ask about them.
     Applied {
-        /// The transactions.
+        /// Each stands for all lesser attempts of its node.
+        floors: Vec<TxnId>,
+        /// Those that no floor has reached: the latest, and any behind a transaction that takes long.
         txns: Vec<TxnId>,
         /// The participant that has applied them.
+        from: PartitionId,
+    },
+    /// Between the leaders of attempts with direct votes: these prepares are in the sender's log.
+    Votes {
+        /// The attempts.
+        txns: Vec<TxnId>,
+        /// The voter.
         from: PartitionId,
     },
 }
@@ -248,6 +257,7 @@ impl ToPartition {
                 ToPartition::Poll { .. }
                 | ToPartition::Polled { .. }
                 | ToPartition::Resolve { .. }
+                | ToPartition::Votes { .. }
                 | ToPartition::Applied { .. } => is_replicated(to),
                 ToPartition::Lock(_)
                 | ToPartition::Extend(..)
@@ -351,6 +361,10 @@ pub struct Prepare {
     pub work: Prepared,
     /// The Coordinator's transactions with smaller sequences have ended.
     pub done_below: u64,
+    /// All participants are voters, and their leaders send each other [`ToPartition::Votes`]. Replies
+    /// that depend on the keys then go to the Coordinator as the share is applied.
+    #[serde(default)]
+    pub is_direct: bool,
 }
 
 impl Prepare {

@@ -18,6 +18,7 @@ use crate::ids::{Age, Incarnation, Millis, NodeId, PartitionId, TableIndex, TxnI
 use crate::store::tables::Access;
 use crate::txn::protocol::{Claim, Granule, Prepare};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use smallvec::SmallVec;
 
 /// Bytes of a transaction's name.
 pub const TXN_BYTES: usize = 22;
@@ -28,10 +29,12 @@ const WHOLE: u8 = u8::MAX;
 /// Bytes of a claim before its key.
 const CLAIM_BYTES: usize = 6;
 
-/// The flags: [`PrepareHead::synced`], [`PrepareHead::replies`], and that a stamp follows.
+/// The flags: [`PrepareHead::synced`], [`PrepareHead::replies`], that a stamp follows, and
+/// [`PrepareHead::is_direct`].
 const SYNCED: u8 = 1;
 const REPLIES: u8 = 2;
 const CHECKED: u8 = 4;
+const DIRECT: u8 = 8;
 
 /// What a prepare says beside its work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +57,8 @@ pub struct PrepareHead {
     pub voters: u16,
     /// [`Prepare::checked`].
     pub checked: Option<Millis>,
+    /// [`Prepare::is_direct`].
+    pub is_direct: bool,
 }
 
 impl From<&Prepare> for PrepareHead {
@@ -70,6 +75,7 @@ impl From<&Prepare> for PrepareHead {
             replies,
             voters,
             checked,
+            is_direct: prepare.is_direct,
         }
     }
 }
@@ -125,6 +131,7 @@ impl<'a> PreparedShare<'a> {
             done_below: u64::from_le_bytes(*below),
             synced: flags & SYNCED != 0,
             replies: flags & REPLIES != 0,
+            is_direct: flags & DIRECT != 0,
             voters: u16::from_le_bytes(*voters),
             checked: checked.first_chunk().map(|stamp| Millis(u64::from_le_bytes(*stamp))),
         };
@@ -148,6 +155,7 @@ pub fn put(out: &mut Vec<u8>, prepare: &Prepare, batch: &Batch, claims: &[Claim]
     out.push(
         flag(head.synced, SYNCED)
             | flag(head.replies, REPLIES)
+            | flag(head.is_direct, DIRECT)
             | flag(head.checked.is_some(), CHECKED),
     );
     if let Some(stamp) = head.checked {
@@ -234,16 +242,16 @@ impl From<ClaimRef<'_>> for Claim {
     }
 }
 
-/// Claims in bytes, owned.
+/// Claims in bytes, owned. Those of one short key need no allocation.
 #[derive(PartialEq, Eq)]
-pub struct PackedClaims(Box<[u8]>);
+pub struct PackedClaims(SmallVec<[u8; 40]>);
 
 impl PackedClaims {
     /// The same in bytes.
     pub fn of(claims: &[Claim]) -> PackedClaims {
         let mut bytes = Vec::new();
         put_claims(&mut bytes, claims);
-        PackedClaims(bytes.into_boxed_slice())
+        PackedClaims(bytes.into())
     }
 
     /// The claims.
@@ -254,7 +262,7 @@ impl PackedClaims {
 
 impl From<Claims<'_>> for PackedClaims {
     fn from(claims: Claims<'_>) -> PackedClaims {
-        PackedClaims(claims.0.into())
+        PackedClaims(SmallVec::from_slice(claims.0))
     }
 }
 

@@ -95,6 +95,7 @@ fn read(bytes: &[u8]) -> Option<Prepare> {
         term: (term != NO_TERM).then_some(Term(term)),
         work: Prepared::Share(share),
         done_below: head.done_below,
+        is_direct: head.is_direct,
     })
 }
 
@@ -121,6 +122,7 @@ mod tests {
             term,
             work,
             done_below: 2,
+            is_direct: true,
         }))
     }
 

@@ -3,7 +3,7 @@
 //! The simulation strikes the cores at every step (`src/simulation/steps.rs`); here the
 //! whole process dies, with its mailboxes, sockets and files as they are at that moment. The node
 //! is told by `QUORATE_FAILPOINT` where (`src/actors/failpoint.rs` has the points), and transactions
-//! over three partitions go through all nodes until it gets there: it coordinates some, leads
+//! over three and five partitions go through all nodes until it gets there: it coordinates some, leads
 //! participants of others and the primaries of yet others. Then must hold:
 //! - what was acknowledged is there, what was refused is not, what is unknown is whole or not there;
 //! - all of its keys take writes again from the others, as soon as a lost Coordinator or leader
@@ -30,8 +30,8 @@ const IN_THE_WAY_MAX: Duration = Duration::from_secs(8);
 
 /// The nodes that lead the keys of a transaction. A Coordinator prefers a primary of its own node,
 /// else takes the lowest: so some have theirs on node 2 though another node coordinates, and some
-/// that node 2 coordinates have theirs elsewhere.
-const HOMES: [[u16; 3]; 4] = [[1, 2, 3], [2, 2, 3], [1, 2, 2], [1, 3, 3]];
+/// that node 2 coordinates have theirs elsewhere. Five are too many for direct votes.
+const HOMES: [&[u16]; 5] = [&[1, 2, 3], &[2, 2, 3], &[1, 2, 2], &[1, 3, 3], &[1, 2, 2, 3, 3]];
 
 /// Keys that are written together.
 struct Family {
@@ -61,17 +61,17 @@ enum Fate {
 }
 
 impl Family {
-    fn new(writer: u16, homes: [u16; 3], is_lengthy: bool) -> Family {
+    fn new(writer: u16, homes: &[u16], is_lengthy: bool) -> Family {
         let keys = |what: &str| {
             let mut keys: Vec<String> = Vec::new();
-            for home in homes {
+            for &home in homes {
                 let fits = |key: &String| {
                     let partition = partition_of(key);
                     partition / 4 + 1 == home
                         && keys.iter().all(|other| partition_of(other) != partition)
                 };
-                let [a, b, c] = homes;
-                let mut named = (0..).map(|n| format!("{what}:{writer}:{a}{b}{c}:{n}"));
+                let homes: String = homes.iter().map(u16::to_string).collect();
+                let mut named = (0..).map(|n| format!("{what}:{writer}:{homes}:{n}"));
                 keys.push(named.find(fits).expect("every partition has keys"));
             }
             keys
@@ -133,7 +133,7 @@ impl Family {
     }
 }
 
-/// MULTI, three times APPEND, EXEC.
+/// MULTI, an APPEND for each key, EXEC.
 fn append(client: &mut Client, keys: &[String], number: u64, is_lengthy: bool) -> RedisResult<()> {
     let mut appends: Vec<_> = keys.iter().map(|key| format!("APPEND {key} {number},")).collect();
     if is_lengthy {
@@ -186,7 +186,7 @@ fn write(port: u16, mortal: bool, families: &mut [Family], stop: &AtomicBool, do
 
 /// Has nodes die at points, with the transactions of these homes under way, and checks.
 #[track_caller]
-fn strike(armed: &[(u16, &str)], homes: &[[u16; 3]], snapshots: bool) {
+fn strike(armed: &[(u16, &str)], homes: &[&[u16]], snapshots: bool) {
     let mut cluster = Cluster::new(3);
     for (node, point) in armed {
         cluster.arm(*node, point);
@@ -196,7 +196,7 @@ fn strike(armed: &[(u16, &str)], homes: &[[u16; 3]], snapshots: bool) {
     let decides = armed.iter().any(|(_, point)| point.starts_with("decide"));
     let mut families: Vec<Vec<Family>> = cluster
         .ids()
-        .map(|writer| homes.iter().map(|homes| Family::new(writer, *homes, decides)).collect())
+        .map(|writer| homes.iter().map(|homes| Family::new(writer, homes, decides)).collect())
         .collect();
 
     let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -321,6 +321,9 @@ at! {
     after_an_intent_is_logged: "prepare.logged:9",
     after_a_vote_has_left: "vote.sent:9",
     before_a_vote_is_counted: "vote.heard:9",
+    before_the_other_leaders_are_told: "exchange.begun:9",
+    after_another_leader_was_told: "exchange.sent:9",
+    before_a_leader_counts_a_vote: "exchange.heard:9",
     after_all_votes: "commit.known:9",
     after_the_client_is_answered: "commit.answered:9",
     before_a_primary_is_asked: "decide.begun:9",
@@ -348,7 +351,7 @@ macro_rules! in_recovery {
 
         $(#[test]
         fn $test() {
-            strike(&[(1, "commit.known:9"), (STRUCK, $point)], &[[2, 2, 3]], false);
+            strike(&[(1, "commit.known:9"), (STRUCK, $point)], &[&[2, 2, 3, 3, 3]], false);
         })*
     };
 }
@@ -364,7 +367,13 @@ in_recovery! {
 /// The client is answered. Then the Coordinator and the leaders of two participants are gone.
 #[test]
 fn with_two_of_three_leaders_gone() {
-    strike(&[(1, "commit.answered:9"), (STRUCK, "poll.heard")], &[[1, 2, 3]], false);
+    strike(&[(1, "commit.answered:9"), (STRUCK, "poll.heard")], &[&[1, 2, 3, 3, 3]], false);
+}
+
+/// One leader dies before its vote has left, and another before it has counted one.
+#[test]
+fn with_two_of_three_leaders_gone_amid_direct_votes() {
+    strike(&[(1, "exchange.begun:9"), (STRUCK, "exchange.heard:18")], &[&[1, 2, 3]], false);
 }
 
 /// Steps of the first formation.

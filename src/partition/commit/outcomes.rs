@@ -11,7 +11,7 @@ use crate::partition::{Neighbours, Partition, PartitionEffect};
 use crate::txn::protocol::{Decide, Knowledge, ToCoordinator, ToPartition, Verdict};
 
 /// Confirmations for one partition that are held back at most.
-const CONFIRMATIONS_MAX: usize = 256;
+const CONFIRMATIONS_MAX: usize = 4096;
 
 impl<M: Machine> Partition<M> {
     pub(super) fn on_decide(
@@ -56,8 +56,13 @@ impl<M: Machine> Partition<M> {
         verdict: Verdict,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        if verdict == Verdict::Commit {
-            self.replica.apply_early(txn);
+        match (verdict, self.exchange.close(txn)) {
+            (Verdict::Commit, true) => {
+                let replies = self.replica.apply_and_reply(txn);
+                self.vote(txn, Some(replies), effects);
+            }
+            (Verdict::Commit, false) => self.replica.apply_early(txn),
+            (Verdict::Abort, _) => {}
         }
         self.mark(txn, verdict);
         self.polls.remove(&txn);
@@ -147,7 +152,7 @@ impl<M: Machine> Partition<M> {
         neighbours: &Neighbours,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        let knowledge = if self.replica.outcomes().contains_key(&txn) {
+        let knowledge = if self.replica.outcomes().contains(txn) {
             Knowledge::Committed
         } else if self.replica.intents().contains_key(&txn) {
             if !self.has_heard_the_last(txn, neighbours, effects) {
@@ -182,14 +187,18 @@ impl<M: Machine> Partition<M> {
     /// applied.
     pub(super) fn on_applied(
         &mut self,
+        floors: Vec<TxnId>,
         mut txns: Vec<TxnId>,
         from: PartitionId,
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        let is_open = |txn: &TxnId| match self.replica.outcomes().get(txn) {
-            Some(outcome) => outcome.unconfirmed.contains(&from),
-            None => self.replica.intents().get(txn).is_some_and(|intent| intent.is_applied()),
+        if !floors.is_empty() {
+            self.propose(Mutation::Floors(floors, from), Completion::Nothing, now, effects);
+        }
+        let is_open = |txn: &TxnId| {
+            self.replica.outcomes().awaits(*txn, from)
+                || self.replica.intents().get(txn).is_some_and(|intent| intent.is_applied())
         };
         txns.retain(is_open);
         if !txns.is_empty() {
@@ -208,21 +217,33 @@ impl<M: Machine> Partition<M> {
         if to == self.id {
             return;
         }
+        if self.journal.is_none() {
+            let applied =
+                ToPartition::Applied { floors: Vec::new(), txns: vec![txn], from: self.id };
+            return effects.push(PartitionEffect::Partition(to, applied));
+        }
         let txns = self.confirmations.entry(to).or_default();
         txns.push(txn);
-        if txns.len() >= CONFIRMATIONS_MAX || self.journal.is_none() {
-            let applied = ToPartition::Applied { txns: std::mem::take(txns), from: self.id };
-            effects.push(PartitionEffect::Partition(to, applied));
+        if txns.len() >= CONFIRMATIONS_MAX {
+            self.confirm_commits(effects);
         }
     }
 
-    /// Sends the confirmations that were held back.
+    /// Sends the confirmations that were held back: as floors, and by name where no floor reaches.
     pub(super) fn confirm_commits(&mut self, effects: &mut Vec<PartitionEffect>) {
-        while let Some((to, txns)) = self.confirmations.pop_first() {
-            if !txns.is_empty() {
-                let applied = ToPartition::Applied { txns, from: self.id };
-                effects.push(PartitionEffect::Partition(to, applied));
-            }
+        if self.confirmations.is_empty() {
+            return;
+        }
+        let reached = self.replica.floors();
+        while let Some((to, mut txns)) = self.confirmations.pop_first() {
+            let mut floors = Vec::new();
+            txns.retain(|txn| {
+                let floor = reached.get(&txn.node).filter(|floor| txn < floor);
+                floors.extend(floor.filter(|floor| !floors.contains(*floor)));
+                floor.is_none()
+            });
+            let applied = ToPartition::Applied { floors, txns, from: self.id };
+            effects.push(PartitionEffect::Partition(to, applied));
         }
     }
 

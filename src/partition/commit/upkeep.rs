@@ -7,7 +7,7 @@ use crate::ids::{Incarnation, Millis, NodeId, Now, TxnId};
 use crate::partition::journal::Completion;
 use crate::partition::replica::Mutation;
 use crate::partition::{
-    Aged, Neighbours, Partition, PartitionEffect, REPEAT_AFTER_MS, RESOLVE_AFTER_MS,
+    Aged, LockOwner, Neighbours, Partition, PartitionEffect, REPEAT_AFTER_MS, RESOLVE_AFTER_MS,
     RESOLVE_INHERITED_AFTER_MS,
 };
 use crate::rules::{Rule, kept};
@@ -58,6 +58,7 @@ impl<M: Machine> Partition<M> {
             journal.tend_pending();
         }
         self.confirm_commits(effects);
+        self.forget_stray_votes();
         let intents = self.replica.intents();
         self.aged.retain(|txn, _| intents.contains_key(txn));
         self.inherited.retain(|txn| intents.contains_key(txn));
@@ -69,6 +70,9 @@ impl<M: Machine> Partition<M> {
         let stamp = self.stamp(now);
         self.replica.forget_watches(stamp);
         self.replica.waiters_mut().pass(stamp);
+        if self.held.is_empty() && self.replica.outcomes().is_empty() {
+            return;
+        }
         self.ask_for_forgotten(now, effects);
         self.repeat_commits(now, stamp, effects);
         let aged = &mut self.aged;
@@ -83,7 +87,7 @@ impl<M: Machine> Partition<M> {
             let Aged { since, next } = *aged.entry(*txn).or_insert(fresh);
             (now.mono.saturating_sub(since), now.mono >= next)
         };
-        let mut ask = Vec::new();
+        let (mut ask, mut late) = (Vec::new(), Vec::new());
         // An intent without locks has ended, and its mark is on the way.
         let open = self.replica.intents().iter().filter(|(txn, _)| self.held.contains_key(txn));
         for (txn, intent) in open {
@@ -98,8 +102,15 @@ impl<M: Machine> Partition<M> {
             let old = age >= patience || self.polls.contains_key(txn);
             if (old || coordinator_lost) && due && kept(Rule::OldIntentsAsk) {
                 ask.push((*txn, intent.primary, intent.primary_life));
+            } else if due && intent.is_direct {
+                late.push(*txn);
             }
         }
+        for txn in late {
+            self.repeat(txn, now.mono);
+            self.cast_vote(txn, false);
+        }
+        self.send_votes(effects);
         for (txn, primary, primary_life) in ask {
             self.repeat(txn, now.mono);
             if primary == self.id && self.is_in_doubt(txn) {
@@ -145,12 +156,10 @@ impl<M: Machine> Partition<M> {
         if now.mono < self.repeat_at || !kept(Rule::PrimaryDrives) {
             return;
         }
-        for (txn, outcome) in self.replica.outcomes() {
-            if outcome.since.0.saturating_add(REPEAT_AFTER_MS) <= stamp.0 {
+        for (txn, participant, since) in self.replica.outcomes().unconfirmed() {
+            if since.0.saturating_add(REPEAT_AFTER_MS) <= stamp.0 {
                 self.repeat_at = now.mono.saturating_add(REPEAT_AFTER_MS);
-                for participant in &outcome.unconfirmed {
-                    self.tell(*txn, Verdict::Commit, *participant, effects);
-                }
+                self.tell(txn, Verdict::Commit, participant, effects);
             }
         }
     }
@@ -164,13 +173,17 @@ impl<M: Machine> Partition<M> {
     /// Asks after locks that have not become an intent for long. A late lock may have reached a
     /// leader that never hears that its attempt is over: that was told to the leader before it.
     fn ask_for_forgotten(&mut self, now: Now, effects: &mut Vec<PartitionEffect>) {
-        for (txn, held) in &mut self.held {
+        let is_forgotten = |held: &LockOwner| {
             let old = now.mono >= held.since.saturating_add(RESOLVE_AFTER_MS);
-            if held.unlogged.is_some() && old && kept(Rule::OldLocksAsk) {
+            held.unlogged.is_some() && old && kept(Rule::OldLocksAsk)
+        };
+        let forgotten = self.held.iter().filter(|(_, held)| is_forgotten(held));
+        for txn in forgotten.map(|(txn, _)| *txn).collect::<Vec<_>>() {
+            if let Some(held) = self.held.get_mut(&txn) {
                 held.since = now.mono;
-                let ask = ToCoordinator::Inquire { txn: *txn, asker: self.id };
-                effects.push(PartitionEffect::Coordinator(txn.node, ask));
             }
+            let ask = ToCoordinator::Inquire { txn, asker: self.id };
+            effects.push(PartitionEffect::Coordinator(txn.node, ask));
         }
     }
 }

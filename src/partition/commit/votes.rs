@@ -198,6 +198,14 @@ impl<M: Machine> Partition<M> {
         self.prepare(prepare, now, effects);
     }
 
+    /// Whether a prepare would have to queue for its locks.
+    pub fn would_queue(&self, prepare: &Prepare) -> bool {
+        match (&prepare.work, prepare.term) {
+            (Prepared::Share(share), None) => self.conflict(prepare.txn, &share_claims::<M>(share)),
+            _ => false,
+        }
+    }
+
     /// Logs the intent of a transaction that holds its locks.
     pub(in crate::partition) fn prepare(
         &mut self,

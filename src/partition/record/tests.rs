@@ -39,6 +39,7 @@ fn prepare(work: Prepared) -> (Prepare, Vec<Claim>) {
         term: None,
         work,
         done_below: 2,
+        is_direct: false,
     };
     let whole = Claim { granule: Granule::Whole, access: Access::Read };
     (prepare, vec![Claim { granule, access: Access::Write }, whole])

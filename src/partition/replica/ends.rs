@@ -8,6 +8,7 @@
 
 use crate::ids::{Incarnation, NodeId, TxnId};
 use crate::rules::{Rule, kept};
+use crate::txn::maps::SortedQueue;
 use crate::txn::protocol::Verdict;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +32,7 @@ pub(super) struct Finished {
     /// Every sequence below is over.
     pub(super) below: u64,
     /// Attempts at or above `below`, or lingering there, that are over, and how they ended here.
-    pub(super) ended: BTreeMap<(u64, u32), Verdict>,
+    pub(super) ended: SortedQueue<(u64, u32), Verdict>,
     /// Attempts of earlier lives that were committed here, [`EARLIER_MAX`] at most.
     pub(super) earlier: BTreeSet<(Incarnation, u64, u32)>,
 }
@@ -39,7 +40,7 @@ pub(super) struct Finished {
 impl Finished {
     /// Begins another life.
     fn begin(&mut self, incarnation: Incarnation) {
-        for ((sequence, attempt), verdict) in std::mem::take(&mut self.ended) {
+        for ((sequence, attempt), verdict) in std::mem::take(&mut self.ended).iter() {
             if verdict == Verdict::Commit {
                 self.remember((self.incarnation, sequence, attempt));
             }
@@ -72,7 +73,7 @@ impl Ends {
             txn.incarnation < finished.incarnation
                 || txn.incarnation == finished.incarnation
                     && (txn.sequence < finished.below && kept(Rule::FloorClosesAttempts)
-                        || finished.ended.contains_key(&(txn.sequence, txn.attempt)))
+                        || finished.ended.get((txn.sequence, txn.attempt)).is_some())
         })
     }
 
@@ -81,7 +82,7 @@ impl Ends {
         let finished = self.of.get(&txn.node)?;
         let attempt = (txn.sequence, txn.attempt);
         if finished.incarnation == txn.incarnation {
-            return finished.ended.get(&attempt).copied();
+            return finished.ended.get(attempt);
         }
         let commit = (txn.incarnation, txn.sequence, txn.attempt);
         finished.earlier.contains(&commit).then_some(Verdict::Commit)
@@ -96,13 +97,7 @@ impl Ends {
         }
         if incarnation == finished.incarnation && below > finished.below {
             finished.below = below;
-            let forgotten = below.saturating_sub(linger);
-            // One at a time: a few are forgotten and many stay, which a split would count.
-            while let Some(first) = finished.ended.first_entry()
-                && first.key().0 < forgotten
-            {
-                first.remove();
-            }
+            finished.ended.remove_below((below.saturating_sub(linger), 0));
         }
     }
 

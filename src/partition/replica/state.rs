@@ -1,7 +1,8 @@
 //! A replica's state as a whole: written to a snapshot, restored from one, compared.
 
 use super::ends::Finished;
-use super::{Intent, Outcome, Replica, Write, Writes};
+use super::intents::{Write, Writes};
+use super::{Intent, Outcome, Replica};
 use crate::batch::machine::Machine;
 use crate::batch::runs::Runs;
 use crate::ids::{NodeId, STORED_TABLES, TableIndex, TxnId};
@@ -19,7 +20,7 @@ impl<M: Machine> Replica<M> {
         }
         snapshot::put_head(out, &SnapshotHead { partition: self.id, stamp: self.stamp, items });
         self.intents.iter().for_each(|intent| snapshot::put_intent(out, &intent));
-        self.outcomes.iter().for_each(|outcome| snapshot::put_outcome(out, &outcome));
+        self.outcomes.by_commit().iter().for_each(|outcome| snapshot::put_outcome(out, &outcome));
         self.finished.of.iter().for_each(|ends| snapshot::put_ends(out, &ends));
         self.tables.begin_snapshot();
         self.snapshot = Some(items.iter().sum());
@@ -66,7 +67,7 @@ impl<M: Machine> Replica<M> {
     }
 
     pub(in crate::partition) fn restore_intent(&mut self, content: &[u8]) -> Result<(), String> {
-        let (txn, intent): (TxnId, Box<Intent>) = pages::read_value(content)?;
+        let (txn, intent): (TxnId, Intent) = pages::read_value(content)?;
         let known = match &intent.writes {
             Writes::Share(bytes) => {
                 let ops = Runs::read(bytes, 0).and_then(|runs| runs.lay_out(&mut self.layout).ok());
@@ -87,10 +88,11 @@ impl<M: Machine> Replica<M> {
 
     pub(in crate::partition) fn restore_outcome(&mut self, content: &[u8]) -> Result<(), String> {
         let (txn, outcome): (TxnId, Outcome) = pages::read_value(content)?;
-        match self.outcomes.insert(txn, outcome) {
-            None => Ok(()),
-            Some(_) => Err(format!("two outcomes of {txn}")),
+        if self.outcomes.contains(txn) {
+            return Err(format!("two outcomes of {txn}"));
         }
+        self.outcomes.insert(txn, &outcome);
+        Ok(())
     }
 
     pub(in crate::partition) fn restore_ends(&mut self, content: &[u8]) -> Result<(), String> {
@@ -123,17 +125,17 @@ impl<M: Machine> Replica<M> {
     /// Shows all that a replica is to have alike with others, a line for each thing.
     fn describe(&self, show: &mut dyn FnMut(&[u8])) {
         show(format!("partition {} stamp {}", self.id, self.stamp.0).as_bytes());
-        for (txn, intent) in &self.intents {
+        for (txn, intent) in self.intents.iter() {
             let Intent { age, primary, participants, primary_life, claims, since, writes, .. } =
-                &**intent;
+                intent;
             let line = format!(
                 "intent {txn} {age} {primary} {participants:?} {primary_life:?} {claims:?} \
-                 {since:?} {writes:?} {}",
-                intent.voters
+                 {since:?} {writes:?} {} {}",
+                intent.voters, intent.is_direct
             );
             show(line.as_bytes());
         }
-        for (txn, Outcome { unconfirmed, since }) in &self.outcomes {
+        for (txn, Outcome { unconfirmed, since }) in self.outcomes.by_commit() {
             show(format!("outcome {txn} {unconfirmed:?} {since:?}").as_bytes());
         }
         for (node, Finished { incarnation, below, ended, earlier }) in &self.finished.of {

@@ -3,8 +3,9 @@
 use super::*;
 use crate::batch::{Batch, OpCode, OpHead, Part};
 use crate::command::Redis;
+use crate::ids::Age;
 use crate::partition::record::EntryWriter;
-use crate::txn::protocol::{Lock, Mode, Share, ToPartition};
+use crate::txn::protocol::{Lock, Mode, Prepared, Share, ToPartition};
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng, SeedableRng};
@@ -143,6 +144,7 @@ impl Story {
             term: None,
             work: Prepared::Share(Share { batch, ..Share::default() }),
             done_below: self.sequence.saturating_sub(20 + self.roll(20)),
+            is_direct: false,
         };
         self.writer.prepare(&prepare, &claims);
         self.open.push(txn);
@@ -275,6 +277,7 @@ fn share(batch: Batch, sequence: u64, done_below: u64) -> (Prepare, Vec<Claim>) 
         term: None,
         work: Prepared::Share(Share { batch, ..Share::default() }),
         done_below,
+        is_direct: false,
     };
     (prepare, claims)
 }

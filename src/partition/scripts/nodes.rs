@@ -292,10 +292,15 @@ impl Script {
             let (prepare, _) = prepare_from(args, to, hasher, versions)?;
             return Ok(ToPartition::Prepare(Box::new(prepare)));
         }
-        if command == "applied" {
+        if matches!(command, "applied" | "floors" | "votes") {
             let from = PartitionId(args.key("from", 1)?);
             let txns = args.words().into_iter().map(|word| Ok(word.parse::<Named>()?.0));
-            return Ok(ToPartition::Applied { txns: txns.collect::<Result<_, Failure>>()?, from });
+            let txns = txns.collect::<Result<_, Failure>>()?;
+            return Ok(match command {
+                "votes" => ToPartition::Votes { txns, from },
+                "floors" => ToPartition::Applied { floors: txns, txns: Vec::new(), from },
+                _ => ToPartition::Applied { floors: Vec::new(), txns, from },
+            });
         }
         let Named(txn) = args.next()?;
         let asker = PartitionId(args.key("asker", 1)?);
@@ -533,11 +538,14 @@ impl goldenscript::Runner for Script {
                 }
             }
             other => {
-                let handle =
-                    if args.key("late", false)? { Bucket::handle_late } else { Bucket::handle };
+                let (late, time_left) = (args.key("late", false)?, args.key("time_left", false)?);
                 let message = self.message(other, &mut args, to)?;
                 let mut out = Outbox::default();
-                handle(&mut self.node(on)?.bucket, to, message, now, &mut out);
+                let bucket = &mut self.node(on)?.bucket;
+                match late {
+                    true => bucket.handle_late(to, message, time_left, now, &mut out),
+                    false => bucket.handle(to, message, now, &mut out),
+                }
                 self.carry(on, out)?;
             }
         }

@@ -86,6 +86,7 @@ impl Script {
                         }
                         Applied::Refused => "refused".to_owned(),
                         Applied::TooMuch => "asks for too much".to_owned(),
+                        Applied::Prepared => "prepared".to_owned(),
                         Applied::Stands(verdict) => ended(*verdict).to_owned(),
                     };
                     writeln!(told, "{what}: {came_to}")?;

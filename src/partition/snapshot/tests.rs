@@ -104,7 +104,6 @@ fn a_new_leader_votes_as_the_old_one_did() {
         apply(&mut old, &entry);
     }
     let new = restore(&snapshot(&mut old), &mut story).unwrap();
-    assert!(old.intents().keys().eq(new.intents().keys()));
     assert_eq!(format!("{:?}", old.intents()), format!("{:?}", new.intents()), "with replies");
 }
 

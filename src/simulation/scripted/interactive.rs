@@ -12,7 +12,7 @@ const LEADER: Actor = Actor::Bucket(1, 0);
 
 /// A run in which key 1 holds more than a leader sends along.
 fn with_a_long_list() -> Result<Run, String> {
-    let mut run = Run::new()?;
+    let mut run = Run::indirect()?;
     for _ in 0..3 {
         run.asked(&[1], APPEND, 1, 1)?;
     }

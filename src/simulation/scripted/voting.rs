@@ -3,11 +3,11 @@
 use super::{ALL, BOTH, MOMENT_MS, SOON_MS};
 use crate::ids::{PartitionId, TxnId};
 use crate::simulation::clients::Outcome;
-use crate::simulation::lists::{APPEND, APPEND_IN_TXN};
+use crate::simulation::lists::{APPEND, APPEND_IF_EVEN, APPEND_IN_TXN};
 use crate::simulation::network::{Actor, Message};
 use crate::simulation::steps::{BYSTANDER, COORDINATOR, REST_MS, Run};
-use crate::simulation::world::{Kind, node_id};
-use crate::txn::protocol::{ToCoordinator, ToPartition};
+use crate::simulation::world::{Kind, PARTITIONS, node_id};
+use crate::txn::protocol::{ToCoordinator, ToPartition, Verdict};
 use std::collections::VecDeque;
 
 const ASKER: Actor = Actor::Coordinator(COORDINATOR);
@@ -42,7 +42,7 @@ impl Run {
 
     /// Two voters prepare, and the vote of the second is held.
     fn with_a_vote_held() -> Result<(Run, usize), String> {
-        let mut run = Run::new()?;
+        let mut run = Run::indirect()?;
         run.hold(bucket(1), ASKER);
         let writing = run.ask(&BOTH, APPEND, COORDINATOR);
         run.pass_time(MOMENT_MS);
@@ -51,7 +51,7 @@ impl Run {
 
     /// A client is answered, and the leaders on these nodes do not hear of the outcome.
     fn with_outcomes_held(keys: &[usize], nodes: &[usize]) -> Result<Run, String> {
-        let mut run = Run::new()?;
+        let mut run = Run::indirect()?;
         let writing = run.ask(keys, APPEND, COORDINATOR);
         run.until(SOON_MS, |run| run.has_intent(0))?;
         nodes.iter().for_each(|node| run.hold(ASKER, bucket(*node)));
@@ -63,7 +63,7 @@ impl Run {
 /// A voter is polled when it has proposed the prepare and has not applied it.
 pub fn a_poll_follows_a_prepare_into_the_log() -> Result<(), String> {
     let id = PartitionId(1);
-    let mut run = Run::new()?;
+    let mut run = Run::indirect()?;
     run.ask(&BOTH, APPEND, COORDINATOR);
     run.until(SOON_MS, |run| run.is_locked(1, id))?;
     run.hold(ASKER, bucket(1));
@@ -75,7 +75,7 @@ pub fn a_poll_follows_a_prepare_into_the_log() -> Result<(), String> {
 
 /// The primary has voted, polled in vain and aborted. Then the other voter is asked to prepare.
 pub fn a_prepare_comes_after_the_poll() -> Result<(), String> {
-    let mut run = Run::new()?;
+    let mut run = Run::indirect()?;
     run.hold(ASKER, bucket(1));
     run.ask(&BOTH, APPEND, COORDINATOR);
     run.until(SOON_MS, |run| run.has_intent(0))?;
@@ -150,6 +150,72 @@ pub fn a_prepare_comes_when_its_refusal_is_forgotten() -> Result<(), String> {
     run.ends_well()
 }
 
+/// Two of three leaders have each other's votes. The third prepare dies with the Coordinator.
+pub fn one_of_three_prepares_is_lost() -> Result<(), String> {
+    let mut run = Run::new()?;
+    run.hold(ASKER, bucket(2));
+    run.ask(&ALL, APPEND, COORDINATOR);
+    run.pass_time(MOMENT_MS);
+    run.world.crash(COORDINATOR, false, None);
+    run.ends_well()
+}
+
+/// A voter does not hear of a commit, and confirms later ones of the same Coordinator. Then it asks.
+pub fn later_commits_are_confirmed_first() -> Result<(), String> {
+    let mut run = Run::indirect()?;
+    run.world.loses = |message| {
+        matches!(message, Message::Partition(PartitionId(1), ToPartition::Decide(decide))
+            if decide.txn.sequence == 1 && decide.verdict == Verdict::Commit)
+    };
+    run.asked(&BOTH, APPEND, COORDINATOR, 0)?;
+    for _ in 0..4 {
+        run.asked(&[PARTITIONS, PARTITIONS + 1], APPEND, COORDINATOR, PARTITIONS)?;
+    }
+    run.pass_time(SOON_MS);
+    run.world.loses = |_| false;
+    run.ends_well()
+}
+
+fn is_direct_vote(message: &Message) -> bool {
+    matches!(message, Message::Partition(_, ToPartition::Votes { .. }))
+}
+
+#[test]
+fn leaders_commit_and_unlock_without_the_coordinator() {
+    let mut run = Run::new().unwrap();
+    let before = run.length(0, BYSTANDER).unwrap();
+    ALL.iter().for_each(|node| run.hold(bucket(*node), ASKER));
+    run.ask(&ALL, APPEND, COORDINATOR);
+    run.pass_time(MOMENT_MS);
+    assert_eq!(ALL.map(|key| run.length(key, BYSTANDER).unwrap()), [before + 1; 3]);
+    run.ends_well().unwrap();
+}
+
+#[test]
+fn lost_votes_are_repeated_long_before_a_poll() {
+    let mut run = Run::new().unwrap();
+    run.world.loses = is_direct_vote;
+    let writing = run.ask(&ALL, APPEND, COORDINATOR);
+    run.pass_time(MOMENT_MS);
+    assert!(!run.is_done(writing), "the replies come from applying");
+    run.world.loses = |_| false;
+    run.until(SOON_MS, |run| run.is_done(writing)).unwrap();
+    run.ends_well().unwrap();
+}
+
+#[test]
+fn a_commit_whose_direct_votes_are_lost_outlives_coordinator_and_leaders() {
+    for leaders in [&[][..], &[0, 1], &[1, 2], &ALL] {
+        let mut run = Run::new().unwrap();
+        run.world.loses = is_direct_vote;
+        run.asked(&ALL, APPEND_IF_EVEN, COORDINATOR, 0).unwrap();
+        assert!(ALL.iter().all(|node| run.has_intent(*node)));
+        run.world.crash(COORDINATOR, false, None);
+        leaders.iter().for_each(|node| run.world.crash(*node, false, Some(0)));
+        run.ends_well().unwrap();
+    }
+}
+
 /// Entries in the log of a partition, at the node with its number.
 fn entries(run: &Run, node: usize) -> u64 {
     let partition = run.world.partition(node, PartitionId(node as u16)).unwrap();
@@ -189,7 +255,7 @@ fn a_new_leader_finds_a_prepare_and_a_poll_at_once() {
 
 #[test]
 fn a_wound_ends_an_attempt_that_is_filed_at_one_voter_and_queued_at_another() {
-    let mut run = Run::new().unwrap();
+    let mut run = Run::indirect().unwrap();
     run.hold(bucket(2), Actor::Coordinator(BYSTANDER));
     run.hold(Actor::Locks(1), Actor::Coordinator(BYSTANDER));
     run.ask(&[1, 2], APPEND, BYSTANDER);

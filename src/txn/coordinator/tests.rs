@@ -70,8 +70,9 @@ fn tell(effect: &TxnEffect) -> String {
             let voters = prepare.participants.iter().take(prepare.voters.into());
             let voters: String = voters.map(|id| format!(" voter=p{id}")).collect();
             let synced = if prepare.synced { " synced" } else { "" };
+            let direct = if prepare.is_direct { " direct" } else { "" };
             format!(
-                "p{to} prepare {work} attempt={} age={age} primary=p{primary}{synced}{voters}",
+                "p{to} prepare {work} attempt={} age={age} primary=p{primary}{synced}{voters}{direct}",
                 txn.attempt
             )
         }

@@ -33,6 +33,8 @@ pub(super) struct Ballot {
     waiting: Awaiting,
     replies: ShareReplies,
     poll: Option<OpenPoll>,
+    /// The leaders count the votes too.
+    is_direct: bool,
 }
 
 /// Why the Coordinator wants the missing votes now.
@@ -65,10 +67,11 @@ impl Ballot {
         effects: &mut Vec<TxnEffect>,
     ) -> Ballot {
         let waiting = prepares.iter().map(|(id, _)| *id).collect();
+        let is_direct = prepares.iter().all(|(_, prepare)| prepare.is_direct);
         for (id, prepare) in prepares {
             effects.push(TxnEffect::Partition(id, ToPartition::Prepare(prepare)));
         }
-        Ballot { waiting, replies, poll: None }
+        Ballot { waiting, replies, poll: None, is_direct }
     }
 
     fn poll(&mut self, txn: TxnId, urge: Urge, waited: u64, effects: &mut Vec<TxnEffect>) {
@@ -121,8 +124,10 @@ impl<M: Machine> Transactions<M> {
             return;
         }
         let replies = in_order(&mut ballot.replies);
-        // A sole participant has committed as it voted.
-        if txn.work.shares.len() > 1 {
+        // A sole participant has committed as it voted. Where votes were missed here, the leaders may
+        // miss them too.
+        let is_known = txn.work.shares.len() == 1 || ballot.is_direct && ballot.poll.is_none();
+        if !is_known {
             txn.tell(Verdict::Commit, effects);
         }
         self.done(id, replies, effects);
