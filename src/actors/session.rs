@@ -97,6 +97,7 @@ pub async fn serve(stream: TcpStream, encryption: Encryption, id: u64, local: Rc
     let received =
         Box::pin(guard::receive(stream, encryption, &client, &place.entry, &local)).await;
     let Some((stream, half)) = received.map(Stream::split) else { return };
+    let client = Client { is_encrypted: stream.is_encrypted(), ..client };
     let outlet = Rc::new(Outlet::new(half, place.entry.clone(), local.clone()));
     *place.entry.outlet.borrow_mut() = Rc::downgrade(&outlet);
     let mut session =

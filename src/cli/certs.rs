@@ -35,7 +35,7 @@ struct Certs {
     #[arg(long, default_value = "cluster.yaml", value_name = "FILE")]
     config: PathBuf,
     /// Another name or address at which clients reach the nodes, such as a load balancer's. Without
-    /// any, a renewed certificate keeps its names
+    /// any, a renewed certificate for the same host keeps its names
     #[arg(long, value_name = "HOST")]
     name: Vec<String>,
     /// Make client-USER.crt too, which stands for this user over HTTP
@@ -75,7 +75,9 @@ impl Certs {
                 hosts.push("localhost".into());
             }
             if self.name.is_empty() {
-                hosts.extend(self.hosts_of(&format!("node-{}.crt", node.id)).unwrap_or_default());
+                // A node that has moved must not pass for its old host.
+                let before = self.hosts_of(&format!("node-{}.crt", node.id));
+                hosts.extend(before.filter(|names| names.contains(&node.host)).unwrap_or_default());
             }
             hosts.sort_unstable();
             hosts.dedup();

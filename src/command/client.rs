@@ -40,6 +40,8 @@ pub struct Client {
     pub address: Arc<str>,
     /// The node's end.
     pub local_address: Arc<str>,
+    /// Whether it speaks TLS.
+    pub is_encrypted: bool,
     /// Whether it waits for data.
     pub blocked: bool,
     /// When it connected.
@@ -91,6 +93,7 @@ impl Client {
             tracking: TrackingMode::default(),
             address: address.into(),
             local_address: local_address.into(),
+            is_encrypted: false,
             blocked: false,
             connected_at: now,
             active_at: now,

@@ -225,7 +225,12 @@ fn info(_: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Th
     Then::Continue
 }
 
-fn nodes(_: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+/// The port at which a client reaches a node the way that it has reached this one.
+fn port_for(client: &Client, node: &NodeFacts) -> u16 {
+    node.tls_port.filter(|_| client.is_encrypted).unwrap_or(node.port)
+}
+
+fn nodes(client: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
     let mut text = String::new();
     for node in &facts.cluster {
         let flags = match (node.node == facts.node, node.linked) {
@@ -234,7 +239,7 @@ fn nodes(_: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> T
             (false, false) => "master,fail",
         };
         let link = if node.linked { "connected" } else { "disconnected" };
-        let NodeFacts { name, host, port, peer_port, .. } = node;
+        let (NodeFacts { name, host, peer_port, .. }, port) = (node, port_for(client, node));
         // Writing to a string does not fail.
         let _ = write!(text, "{name} {host}:{port}@{peer_port} {flags} - 0 0 0 {link}");
         for (first, last) in &node.slots {
@@ -269,7 +274,7 @@ fn holders<'a>(facts: &'a Facts, run: &PartitionFacts) -> Vec<&'a NodeFacts> {
     ids.filter_map(|id| facts.cluster.iter().find(|node| node.node == *id)).collect()
 }
 
-fn slots(_: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn slots(client: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
     let runs = runs(facts);
     reply.array(runs.len());
     for run in &runs {
@@ -280,7 +285,7 @@ fn slots(_: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> T
         for node in nodes {
             reply.array(4);
             reply.bulk(node.host.as_bytes());
-            reply.int(node.port.into());
+            reply.int(port_for(client, node).into());
             reply.bulk(node.name.as_bytes());
             reply.array(0);
         }
@@ -289,7 +294,7 @@ fn slots(_: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> T
 }
 
 /// A shard is what the same nodes hold and the same of them leads: a node is in several.
-fn shards(_: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn shards(client: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
     let mut shards: Vec<(PartitionFacts, Vec<(u16, u16)>)> = Vec::new();
     for run in runs(facts) {
         let same = |shard: &&mut (PartitionFacts, Vec<_>)| {
@@ -317,7 +322,7 @@ fn shards(_: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> 
             reply.bulk(b"id");
             reply.bulk(node.name.as_bytes());
             reply.bulk(b"port");
-            reply.int(node.port.into());
+            reply.int(port_for(client, node).into());
             reply.bulk(b"ip");
             reply.bulk(node.host.as_bytes());
             reply.bulk(b"endpoint");

@@ -207,16 +207,10 @@ impl Session {
             Some(metrics) => metrics.send(Refresh).await.map_err(stopping)?,
             None => None,
         };
-        let mut facts = match fresh {
+        let facts = match fresh {
             Some(facts) => self.local.with_settings(&facts),
             None => self.local.facts().as_ref().clone(),
         };
-        if self.stream.is_encrypted() {
-            facts
-                .cluster
-                .iter_mut()
-                .for_each(|node| node.port = node.tls_port.unwrap_or(node.port));
-        }
         show(&facts, argv.argv(), &mut Reply::new(out, self.state.client.resp3));
         Ok(())
     }
