@@ -292,10 +292,11 @@ fn a_key_out_of_reach_fails_only_the_calls_that_touch_it() {
 
 #[test]
 fn scripts_do_not_stretch_values_beyond_the_limit_of_memory() {
-    let cluster = Cluster::start_with("limits: { memory: 32MiB }\n");
-    let mut client = cluster.connect(1);
-    let sha = load(&mut client, "return redis.call('setrange', KEYS[1], 6e6, 'x')");
-    for others in [&[][..], &cluster.keys_everywhere("other", 1)] {
+    for others_a_node in [0, 1] {
+        let cluster = Cluster::start_with("limits: { memory: 32MiB }\n");
+        let (mut client, others) =
+            (cluster.connect(1), cluster.keys_everywhere("other", others_a_node));
+        let sha = load(&mut client, "return redis.call('setrange', KEYS[1], 6e6, 'x')");
         let call = |n| format!("EVALSHA {sha} {} {{k}}{n} {}", others.len() + 1, others.join(" "));
         let told = client.pipeline(&(0..20).map(|n| call(n).trim().to_owned()).collect::<Vec<_>>());
         let refused = told.iter().filter(|told| told.starts_with("-OOM")).count();

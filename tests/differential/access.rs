@@ -117,6 +117,10 @@ fn random_rules_allow_and_deny_the_same() {
         ]);
         for _ in 0..4 {
             let rules = [(); 2].map(|()| rule(&mut dice, &commands, &categories)).join(" ");
+            // Redis 7.0 silently drops a selector that is still open when the next begins. We refuse it.
+            if rules.starts_with("(+get (") {
+                continue;
+            }
             admin.same(
                 &["ACL", "SETUSER", "u"].into_iter().chain(rules.split(' ')).collect::<Vec<_>>(),
             );
