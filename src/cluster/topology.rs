@@ -234,6 +234,11 @@ impl Topology {
         self.leadership(partition).map_or(Term(0), Leadership::term)
     }
 
+    /// Both, as of one moment.
+    pub fn leader_and_term(&self, partition: PartitionId) -> Option<(NodeId, Term)> {
+        self.leadership(partition).map(|leadership| (leadership.node(), leadership.term()))
+    }
+
     /// Learns who leads a partition in a term. False if that is no news: the term is not later than
     /// the one that is known.
     pub fn learn(&self, partition: PartitionId, node: NodeId, term: Term) -> bool {

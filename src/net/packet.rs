@@ -62,7 +62,7 @@ pub enum Packet {
     Relay(NodeId, Relayed),
     /// Messages between replicas, opaque here, each for its partition.
     Raft(Vec<(PartitionId, serde_bytes::ByteBuf)>),
-    /// The node leads the partition, in this term.
+    /// The node leads the partition, in this term. It says so itself, or the sender corrects the receiver.
     Leads(PartitionId, NodeId, Term),
     /// A word about a snapshot that is streamed.
     Transfer(Transfer),
@@ -331,9 +331,6 @@ impl Packet {
             }
             Packet::Raft(messages) => extent.partitions(messages.iter().map(|(id, _)| id)),
             Packet::Leads(id, node, term) => {
-                if *node != extent.from {
-                    return Err(format!("it says that node {node} leads"));
-                }
                 extent.holds(*id, *node)?;
                 Extent::term(*term)
             }
@@ -499,8 +496,7 @@ mod tests {
         let ask = ToPartition::Inquire { txn: txn(1), asker: some };
         for packet in [
             Packet::Leads(some, NodeId(u16::MAX), Term(1)),
-            // Only a leader says so, and only of what it holds.
-            Packet::Leads(some, NodeId(1), Term(1)),
+            // A node leads only what it holds.
             Packet::Leads(PartitionId(1), NodeId(2), Term(1)),
             Packet::Leads(none, NodeId(2), Term(1)),
             Packet::Leads(some, NodeId(2), Term(TERM_MAX)),

@@ -4,7 +4,9 @@
 //! nothing that was acknowledged is missing. Without copies a dead node takes its keys along; the
 //! others serve theirs.
 
-use crate::harness::{Client, Cluster, PATIENCE, StopAtEnd, dial, eventually, expect};
+use crate::harness::{
+    Client, Cluster, PATIENCE, StopAtEnd, dial, eventually, expect, partition_of,
+};
 use crate::load::{EXCUSES, Load, Progress};
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -170,6 +172,33 @@ fn a_link_lost_between_two_nodes_locks_nothing_for_a_third() {
         eventually("everything is read at node 2", PATIENCE, || cluster.connect(2).mget(&all).ok());
     }
     cluster.wait_at_rest();
+}
+
+/// Node 1 leads one participant. The other gets a leader that node 1 has no link to.
+#[test]
+fn votes_reach_a_leader_that_was_elected_behind_a_cut() {
+    for old_leader_dies in [false, true] {
+        let mut cluster =
+            Cluster::start_networked_of(5, "{ mode: strong, replicas: 3, durability: sync }");
+        let pair = [1, 3].map(|node| cluster.key_led_by(node, "k"));
+        for far in [4, 5] {
+            cluster.network().cut(1, far, true);
+            cluster.network().cut(far, 1, true);
+            cluster.wait_log(1, &[&format!("lost node {far}")]);
+        }
+        if old_leader_dies {
+            cluster.kill(3);
+        } else {
+            let transfer = format!("CLUSTER TRANSFER {} 4", partition_of(&pair[1]));
+            assert_eq!(cluster.connect(3).say(&transfer), "OK");
+        }
+        eventually("there is a new leader", PATIENCE, || {
+            cluster.leader_now(&pair[1], 2).filter(|node| *node > 3)
+        });
+        let mut client = cluster.connect(2);
+        eventually("both keys are written", PATIENCE, || client.mset_all(&pair, "x").ok());
+        assert_eq!(client.say(&format!("GET {}", pair[1])), "\"x\"");
+    }
 }
 
 /// Keys of the dead node are led by others soon, with all that was acknowledged.

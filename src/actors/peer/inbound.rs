@@ -12,8 +12,8 @@ use crate::actors::coordinator;
 use crate::actors::users;
 use crate::cluster::link::{StreamId, Word};
 use crate::command::Redis;
-use crate::ids::PartitionId;
-use crate::net::packet::{Extent, Packet};
+use crate::ids::{NodeId, PartitionId};
+use crate::net::packet::{Extent, Packet, Relayed};
 use crate::partition::PREPARE_LATE_MS;
 use crate::pubsub::announcements::Announcement;
 use actix::{AsyncContext, Context, Handler, Message};
@@ -73,7 +73,10 @@ impl Peer {
             Packet::Partition(_, message) if !message.is_known::<Redis>() => {
                 self.close(stream, UNKNOWN_OPERATIONS, ctx);
             }
-            Packet::Partition(to, message) => self.dispatch.to_partition_here(&book, to, message),
+            Packet::Partition(to, message) => {
+                self.name_leader(to, book.node, &book, ctx);
+                self.dispatch.to_partition_here(&book, to, message);
+            }
             Packet::Raft(messages) => self.on_raft(messages, &book),
             Packet::Wake(waiters) => {
                 // What is for another node is not passed on.
@@ -81,6 +84,8 @@ impl Peer {
                     self.dispatch.to_client(&book, waiter);
                 }
             }
+            // That this node leads is learnt from its own replica.
+            Packet::Leads(_, node, _) if node == book.node => {}
             Packet::Leads(partition, node, term) => book.hear_of_leader(partition, node, term),
             Packet::Announced(announcement) => {
                 let Announcement { arbiter, number, .. } = announcement;
@@ -126,7 +131,12 @@ impl Peer {
             Packet::Coordinator(message) => self.dispatch.to_coordinator(&book, book.node, message),
             Packet::Relay(to, relayed) => match book.peers.get(&to) {
                 // Not asked to be relayed again, so it goes no further than one node.
-                Some(peer) => peer.do_send(Convey(relayed.into())),
+                Some(peer) => {
+                    if let Relayed::Partition(partition, _) = &relayed {
+                        self.name_leader(*partition, to, &book, ctx);
+                    }
+                    peer.do_send(Convey(relayed.into()));
+                }
                 None => self.close(stream, "it wants this node told by itself", ctx),
             },
             Packet::Users(news) => book.users.do_send(users::Heard(self.other, *news)),
@@ -142,6 +152,21 @@ impl Peer {
             Packet::Busy => self.hear(stream, Word::Busy, ctx),
             Packet::Hello(_) => self.close(stream, "it introduced itself twice", ctx),
             Packet::Refused => self.close(stream, "it refuses this node", ctx),
+        }
+    }
+
+    /// Tells the other node who leads a partition, if it has addressed a third. A node that has no link to
+    /// a new leader hears of it in no other way, and its votes would go astray for as long as that lasts.
+    fn name_leader(
+        &mut self,
+        partition: PartitionId,
+        addressed: NodeId,
+        book: &Book,
+        ctx: &mut Context<Self>,
+    ) {
+        let Some((leader, term)) = book.topology.leader_and_term(partition) else { return };
+        if leader != addressed && leader != self.other && book.is_replicated(partition) {
+            self.queue(&Packet::Leads(partition, leader, term), ctx);
         }
     }
 
