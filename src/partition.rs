@@ -54,7 +54,7 @@ use crate::txn::protocol::{
     Acquire, Claim, Granule, Knowledge, Lock, Participants, Prepare, Referral, Ticket,
     ToCoordinator, ToLocks, ToPartition, Verdict,
 };
-use commit::{Deferred, VoteExchange};
+use commit::{Deferred, SentReplies, VoteExchange};
 use inquiry::Inquiry;
 use journal::{Completion, Journal, OpWaiter};
 use std::collections::{BTreeMap, BTreeSet};
@@ -266,6 +266,7 @@ pub struct Partition<M> {
     /// At the last tick an intent had been in doubt for longer than its client waits.
     is_stuck: bool,
     exchange: VoteExchange,
+    sent_replies: SentReplies,
     inquiries: BTreeMap<TxnId, Inquiry>,
     /// As a primary: the voters that have not answered its poll.
     polls: BTreeMap<TxnId, Participants>,
@@ -348,6 +349,7 @@ impl<M: Machine> Partition<M> {
             busy: BTreeSet::new(),
             is_stuck: false,
             exchange: VoteExchange::default(),
+            sent_replies: SentReplies::default(),
             inquiries: BTreeMap::new(),
             polls: BTreeMap::new(),
             repeat_at: 0,

@@ -4,11 +4,13 @@
 mod exchange;
 mod outcomes;
 mod polls;
+mod sent_replies;
 mod showing;
 mod upkeep;
 mod votes;
 
 pub(super) use self::exchange::VoteExchange;
+pub(super) use self::sent_replies::SentReplies;
 
 use super::{Neighbours, Partition, PartitionEffect};
 use crate::batch::machine::Machine;

@@ -316,6 +316,11 @@ impl<M: Machine> Replica<M> {
         self.finished.is_over(txn) || self.heard.is_over(txn)
     }
 
+    /// Whether the Coordinator was heard to have ended this attempt ([`Replica::done_below`]).
+    pub fn is_done(&self, txn: TxnId) -> bool {
+        self.heard.is_over(txn)
+    }
+
     /// Whether the log itself keeps this attempt from preparing.
     pub fn is_closed(&self, txn: TxnId) -> bool {
         self.finished.is_over(txn)

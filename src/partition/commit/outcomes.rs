@@ -59,6 +59,7 @@ impl<M: Machine> Partition<M> {
         match (verdict, self.exchange.close(txn)) {
             (Verdict::Commit, true) => {
                 let replies = self.replica.apply_and_reply(txn);
+                self.sent_replies.keep(txn, &replies);
                 self.vote(txn, Some(replies), effects);
             }
             (Verdict::Commit, false) => self.replica.apply_early(txn),

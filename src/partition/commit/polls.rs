@@ -70,7 +70,10 @@ impl<M: Machine> Partition<M> {
                 let replies = self.replica.replies_of(txn);
                 self.vote(txn, Some(replies), effects);
             }
-            (None, Knowledge::Committed) => self.decided(txn, Verdict::Commit, effects),
+            (None, Knowledge::Committed) => match self.sent_replies.get(txn) {
+                Some(replies) => self.vote(txn, Some(replies), effects),
+                None => self.decided(txn, Verdict::Commit, effects),
+            },
             (None, Knowledge::Aborted) => self.decided(txn, Verdict::Abort, effects),
         }
     }

@@ -59,6 +59,7 @@ impl<M: Machine> Partition<M> {
         }
         self.confirm_commits(effects);
         self.forget_stray_votes();
+        self.sent_replies.forget(now.mono, |txn| self.replica.is_done(txn));
         let intents = self.replica.intents();
         self.aged.retain(|txn, _| intents.contains_key(txn));
         self.inherited.retain(|txn| intents.contains_key(txn));
