@@ -58,7 +58,7 @@ impl UsersEdit {
                 users.replace(all);
                 users.note_declared(node, all);
             }
-            UsersEdit::Saved(all) => users.note_declared(node, all),
+            UsersEdit::Saved(all) => users.note_saved(node, all),
             UsersEdit::Declare => {}
         }
         // Declarations were measured when they were read.

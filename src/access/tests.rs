@@ -106,6 +106,9 @@ fn a_file_that_was_loaded_and_saved_over_elsewhere_is_no_news() {
     assert!(![1, 2].into_iter().any(|node| has_ann(node, Some(&old), UsersEdit::Declare)));
     assert!(has_ann(1, None, UsersEdit::Load(new.clone())));
     assert!(!has_ann(1, None, UsersEdit::Delete(ArgvBuf::from_iter(["ann"]))));
+    for n in 0..100 {
+        assert!(!has_ann(1, None, UsersEdit::Saved(file(&[format!("u{n}").as_bytes()]))));
+    }
     assert!(!has_ann(1, None, UsersEdit::Saved(old.clone())));
     assert!(!has_ann(2, Some(&new), UsersEdit::Declare), "it starts with what was loaded");
     assert!(has_ann(1, Some(&new), UsersEdit::Declare), "the saved file is edited");

@@ -208,6 +208,15 @@ impl Users {
         self.remember(node, now.clone(), now);
     }
 
+    /// The same for a file that the node has written itself. That may be done often, and must not push
+    /// out the memory of files that an operator has handed to all nodes.
+    pub(super) fn note_saved(&mut self, node: NodeId, saved: &UserMap) {
+        let mut long = self.overtaken.clone();
+        long.retain(|other, prints| *other != node && prints.len() >= OVERTAKEN_MAX / 2);
+        self.note_declared(node, saved);
+        self.overtaken.append(&mut long);
+    }
+
     fn remember(&mut self, node: NodeId, own: Fingerprints, latest: Fingerprints) {
         if !self.declared.get(&LATEST).into_iter().flatten().eq(&latest) {
             for other in self.declared.keys().filter(|other| ![node, LATEST].contains(other)) {
