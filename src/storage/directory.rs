@@ -83,9 +83,11 @@ struct Record {
     clean: bool,
 }
 
-/// What is written and read. Of the formats before, nothing is read: values or transactions were
-/// encoded otherwise.
-const FORMAT: &str = "4";
+/// What is written.
+const FORMAT: &str = "5";
+/// It lacks only direct votes and floors, so it is read, and becomes [`FORMAT`] when the node starts.
+const UPGRADED: &str = "4";
+/// These are not read: values or transactions were encoded otherwise.
 const EARLIER: [&str; 3] = ["1", "2", "3"];
 const IDENTITY: &str = "identity";
 const SYNCED: &str = "synced";
@@ -477,7 +479,7 @@ fn read<D: Disk>(disk: &D, dir: &Path) -> Result<Record> {
             dir.display()
         )));
     }
-    if format != FORMAT {
+    if format != FORMAT && format != UPGRADED {
         let problem = format!("{} is of format {format}, which is not known", path.display());
         return Err(Error::Directory(problem));
     }
@@ -604,7 +606,8 @@ impl Record {
             clean: word("stopped")? == "cleanly",
         };
         // A field that was not understood would be lost by the next write.
-        (record.text() == text).then_some(record)
+        let stays = |line: &&str| !line.starts_with("format: ") && !line.starts_with("crc: ");
+        record.text().lines().filter(stays).eq(text.lines().filter(stays)).then_some(record)
     }
 }
 
