@@ -190,7 +190,10 @@ fn votes_reach_a_leader_that_was_elected_behind_a_cut() {
             cluster.kill(3);
         } else {
             let transfer = format!("CLUSTER TRANSFER {} 4", partition_of(&pair[1]));
-            assert_eq!(cluster.connect(3).say(&transfer), "1");
+            // A replica that is not told would give the partition back.
+            for replica in [5, 4, 3] {
+                cluster.connect(replica).say(&transfer);
+            }
         }
         eventually("there is a new leader", PATIENCE, || {
             cluster.leader_now(&pair[1], 2).filter(|node| *node > 3)
