@@ -134,6 +134,18 @@ impl Batch {
         Batch::default()
     }
 
+    /// The operations of these batches, end to end.
+    pub fn concat<'a>(batches: impl Iterator<Item = &'a Batch> + Clone) -> Batch {
+        let sum = |length: fn(&Batch) -> usize| batches.clone().map(length).sum();
+        let mut all = Batch {
+            data: Vec::with_capacity(sum(Batch::bytes)),
+            ends: Vec::with_capacity(sum(|batch| batch.ends.len())),
+            ops: Vec::with_capacity(sum(Batch::len)),
+        };
+        batches.flat_map(Batch::iter).for_each(|op| all.push_op(&op));
+        all
+    }
+
     /// How many operations it holds.
     #[inline]
     pub fn len(&self) -> usize {

@@ -181,6 +181,8 @@ pub struct Snapshot {
     pub aborts: u64,
     /// Wounds obeyed.
     pub wounds: u64,
+    /// Transactions that were committed in a bundle.
+    pub bundled: u64,
     /// Intents and outcomes that are not settled.
     pub unsettled: u64,
     /// Syncs of its log.
@@ -355,6 +357,12 @@ pub fn prometheus(snapshot: &Snapshot) -> String {
         ("{end=\"wound\"}", snapshot.wounds),
     ];
     metric("transaction_attempts_total", "counter", "Attempts by their end.", &ended);
+    metric(
+        "transactions_bundled_total",
+        "counter",
+        "Transactions committed together with others.",
+        &one(snapshot.bundled),
+    );
     metric(
         "transactions_unsettled",
         "gauge",

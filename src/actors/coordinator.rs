@@ -53,6 +53,8 @@ pub struct Coordinator {
     /// The clients of interactive transactions.
     interactive: BTreeMap<ClientId, mpsc::UnboundedSender<TxnNews>>,
     next_client: u64,
+    /// The transactions that this turn of the mailbox has brought.
+    arrivals: Vec<coordinator::Arrival>,
     effects: Vec<coordinator::TxnEffect>,
     dispatch: Dispatch,
     clock: fn() -> Now,
@@ -184,6 +186,7 @@ impl Coordinator {
             clients: BTreeMap::new(),
             interactive: BTreeMap::new(),
             next_client: 0,
+            arrivals: Vec::new(),
             effects: Vec::new(),
             dispatch: Dispatch::default(),
             clock,
@@ -205,6 +208,10 @@ impl Coordinator {
     /// Carries out what the transactions want done: once a turn of the mailbox, so that those that
     /// came together stay together.
     fn flush(&mut self) {
+        if !self.arrivals.is_empty() {
+            let arrivals = std::mem::take(&mut self.arrivals);
+            self.transactions.begin_all(arrivals, (self.clock)(), &mut self.effects);
+        }
         if self.effects.is_empty() {
             return;
         }
@@ -489,12 +496,11 @@ impl Handler<Begin> for Coordinator {
     type Result = ();
 
     fn handle(&mut self, Begin(starts): Begin, _: &mut Context<Self>) {
-        let now = (self.clock)();
         for Start { work, ended } in starts {
             self.next_client += 1;
             let client = ClientId(self.next_client);
             self.clients.insert(client, ended);
-            self.transactions.begin(client, work, now, &mut self.effects);
+            self.arrivals.push((client, work));
         }
     }
 }

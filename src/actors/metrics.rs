@@ -499,6 +499,7 @@ async fn look(
     snapshot.commits = report.counts.commits;
     snapshot.aborts = report.counts.aborts;
     snapshot.wounds = report.counts.wounds;
+    snapshot.bundled = report.counts.bundled;
     Some((snapshot, told, report.standing))
 }
 

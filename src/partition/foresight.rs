@@ -108,8 +108,10 @@ impl<M: Machine> Partition<M> {
         let mut written = None;
         let replies = batch.iter().map(|op| {
             M::reply_bytes(&op, &mut || {
-                let written = written
-                    .get_or_insert_with(|| writes().map(brought).fold(0, usize::saturating_add));
+                let written = written.get_or_insert_with(|| {
+                    self.replica.prefetch(batch.laid(), 0);
+                    writes().map(brought).fold(0, usize::saturating_add)
+                });
                 let (keys, bytes) = held(&op);
                 written.saturating_mul(keys).saturating_add(bytes)
             })

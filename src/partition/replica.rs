@@ -431,6 +431,20 @@ impl<M: Machine> Replica<M> {
         }
     }
 
+    /// Starts the loads of the keys of [`PREFETCHED_OPS`] operations, so that their cache misses overlap.
+    #[inline]
+    pub(super) fn prefetch(&self, ops: Laid<'_>, from: usize) {
+        let to = ops.len().min(from + PREFETCHED_OPS);
+        if to - from > 1 {
+            let keyed = || ops.heads(from, to).filter(|head| head.hash != 0);
+            keyed().for_each(|head| self.tables.prefetch_slot(head.table, head.hash));
+            keyed().for_each(|head| self.tables.prefetch_item(head.table, head.hash));
+            keyed()
+                .filter(|head| M::goes_through(head.code))
+                .for_each(|head| self.tables.prefetch_value(head.table, head.hash));
+        }
+    }
+
     /// Runs operations in passes, so that their cache misses overlap: the slots, the items, collections,
     /// the operations. `waiting`: bytes of replies that wait already, where a client waits for
     /// these.
@@ -447,14 +461,7 @@ impl<M: Machine> Replica<M> {
         let stamp = self.stamp;
         for from in (0..ops.len()).step_by(PREFETCHED_OPS) {
             let to = ops.len().min(from + PREFETCHED_OPS);
-            if to - from > 1 {
-                let keyed = || ops.heads(from, to).filter(|head| head.hash != 0);
-                keyed().for_each(|head| self.tables.prefetch_slot(head.table, head.hash));
-                keyed().for_each(|head| self.tables.prefetch_item(head.table, head.hash));
-                keyed()
-                    .filter(|head| M::goes_through(head.code))
-                    .for_each(|head| self.tables.prefetch_value(head.table, head.hash));
-            }
+            self.prefetch(ops, from);
             for index in from..to {
                 let op = ops.op(index);
                 if !leads {

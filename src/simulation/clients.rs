@@ -12,6 +12,7 @@ use crate::batch::{Batch, OpCode, Replies};
 use crate::ids::{PartitionId, TableIndex, TxnId};
 use crate::store::tables::Access;
 use crate::store::value::ValueBuf;
+use crate::txn::coordinator::ClientId;
 use crate::txn::coordinator::{NextStep, Showing};
 use crate::txn::protocol::{Claim, Ended, Granule, Mode, Share, Watched, Work};
 use std::collections::{BTreeMap, BTreeSet};
@@ -175,6 +176,18 @@ impl World {
         let work = work_of(keys, code, tag, watched);
         let to = Actor::Coordinator(node);
         self.send(Actor::Client(request), to, Message::Begin(request, work));
+    }
+
+    /// The transactions of several clients reach a Coordinator in one turn. Tells which request the first is.
+    pub(super) fn ask_at_once(&mut self, node: usize, asked: &[(Vec<usize>, OpCode)]) -> usize {
+        let first = self.requests.len();
+        let arrivals = asked.iter().zip(first as u32..).map(|((keys, code), tag)| {
+            self.requests.push(Request::begun(tag, keys.clone(), *code, self.step, node));
+            (ClientId(tag.into()), work_of(keys, *code, tag, &[]))
+        });
+        let begin = Message::BeginAll(arrivals.collect());
+        self.send(Actor::Client(first), Actor::Coordinator(node), begin);
+        first
     }
 
     /// Asks a node for a request on one partition.

@@ -9,7 +9,7 @@ use super::world::{NODES, PARTITIONS, World, node_id};
 use crate::batch::{Batch, Replies};
 use crate::ids::Term;
 use crate::ids::{Incarnation, NodeId, PartitionId, TxnId};
-use crate::txn::coordinator::NextStep;
+use crate::txn::coordinator::{Arrival, NextStep};
 use crate::txn::protocol::{Ended, Ticket, ToCoordinator, ToLocks, ToPartition, Work};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
@@ -60,6 +60,7 @@ pub(super) enum Message {
     Landed(Exchange, Replies),
     Persisted(Vec<(PartitionId, u64)>),
     Begin(usize, Work),
+    BeginAll(Vec<Arrival>),
     Step(TxnId, NextStep),
     Replied(usize, Replies),
     Ended(usize, Ended),

@@ -55,6 +55,34 @@ impl World {
             self.faults();
             self.step();
         }
+        self.calm_down()
+    }
+
+    /// The same with bursts, and with fewer faults and rivals: a bundle has only one attempt. Tells
+    /// how many transactions were committed in bundles.
+    fn run_bursts(&mut self, requests: usize) -> Result<u64, String> {
+        let count =
+            |world: &World| world.coordinators.iter().map(|one| one.counts().bundled).sum::<u64>();
+        let mut bundled = 0;
+        while self.requests.len() < requests {
+            let open = self.requests.iter().filter(|r| r.outcome == Outcome::Open).count();
+            if open < 8 && self.rng.one_in(20 + 100 * open) {
+                match self.rng.one_in(2) {
+                    true => self.ask_in_a_burst(),
+                    false => self.ask(),
+                }
+            }
+            if self.rng.one_in(6) {
+                self.faults();
+            }
+            let before = count(self);
+            self.step();
+            bundled += count(self).saturating_sub(before);
+        }
+        self.calm_down().map(|()| bundled)
+    }
+
+    fn calm_down(&mut self) -> Result<(), String> {
         for (one, other) in std::mem::take(&mut self.cut) {
             self.cut.insert((one, other));
             self.heal(one, other);
@@ -199,6 +227,17 @@ impl World {
         self.ask_together(node, &asked);
     }
 
+    fn ask_in_a_burst(&mut self) {
+        // Two keys in each of two partitions, and now and then a third partition.
+        let asked = [(); 4].map(|()| {
+            let mut keys = vec![PARTITIONS * self.rng.roll(2), PARTITIONS * self.rng.roll(2) + 1];
+            keys.extend(self.rng.one_in(4).then_some(2));
+            (keys, [APPEND, READ_AND_APPEND][self.rng.roll(2)])
+        });
+        let node = self.rng.roll(NODES);
+        self.ask_at_once(node, &asked);
+    }
+
     fn ask(&mut self) {
         let count = [1, 2, 2, 3, 4][self.rng.roll(5)];
         let mut keys = BTreeSet::new();
@@ -270,6 +309,18 @@ fn transactions_of_caches_and_replicated_partitions_are_whole_in_the_latter() {
     if let Err((seed, violation)) = hunt(seeds(REPLICATED_SEEDS), Kind::Mixed) {
         panic!("seed {seed}: {violation}");
     }
+}
+
+#[test]
+fn bundles_are_strictly_serialisable_whoever_dies() {
+    let mut bundled = 0;
+    for seed in seeds(REPLICATED_SEEDS) {
+        let mut world = World::new(seed, Kind::Replicated);
+        bundled +=
+            world.run_bursts(60).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
+    }
+    println!("{bundled} transactions were committed in bundles");
+    assert!(bundled >= 400, "{bundled}");
 }
 
 /// A simulation in which nothing happens finds nothing.

@@ -438,6 +438,11 @@ impl World {
                 self.coordinators[node].begin(client, work, now, &mut effects);
                 self.txn_effects(node, effects);
             }
+            (Actor::Coordinator(node), Message::BeginAll(arrivals)) => {
+                let (mut effects, now) = (Vec::new(), self.now(node));
+                self.coordinators[node].begin_all(arrivals, now, &mut effects);
+                self.txn_effects(node, effects);
+            }
             (Actor::Coordinator(node), Message::Step(txn, step)) => {
                 let (mut effects, now) = (Vec::new(), self.now(node));
                 self.coordinators[node].step(txn, step, now, &mut effects);

@@ -16,12 +16,16 @@
 //! a transaction only grows older against its rivals, so it gets through. Once the voters were
 //! asked to prepare, or the primary to decide, the Coordinator can no longer take the attempt back.
 //! If it cannot learn what became of it, the client is told that the outcome is unknown.
+//!
+//! Small writes that arrive together are one transaction ([`bundles`]).
 
+mod bundles;
 mod gather;
 mod interactive;
 mod reach;
 mod voting;
 
+pub use self::bundles::Arrival;
 pub use self::interactive::{NextStep, Showing};
 
 use crate::batch::Replies;
@@ -39,6 +43,7 @@ use crate::txn::protocol::{
     Decide, Ended, Knowledge, Lock, Mode, Participants, Prepare, Prepared, Share, ToCoordinator,
     ToPartition, Verdict, Work,
 };
+use bundles::Bundling;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::marker::PhantomData;
@@ -86,6 +91,8 @@ pub enum TxnEffect {
 pub struct TxnCounts {
     /// Transactions committed, read-only ones among them.
     pub commits: u64,
+    /// Those of them that were members of a bundle.
+    pub bundled: u64,
     /// Attempts aborted.
     pub aborts: u64,
     /// Wounds obeyed.
@@ -115,6 +122,7 @@ pub struct Transactions<M> {
     /// The latest commits by a decision, oldest first, for [`ToCoordinator::Inquire`].
     committed: VecDeque<TxnId>,
     direct_voters_max: usize,
+    bundling: Bundling,
     wait_ms: u64,
     patience: Patience,
     counts: TxnCounts,
@@ -162,6 +170,8 @@ struct Txn {
     age: Age,
     client: ClientId,
     work: Work,
+    /// Those that it stands for, if it is a bundle.
+    members: Vec<Arrival>,
     primary: PartitionId,
     /// Its replies may still forbid the commit, so it has no voters and ends by a decision.
     may_veto: bool,
@@ -169,6 +179,8 @@ struct Txn {
     /// What this attempt's participants have answered, and what is gathered of their keys.
     answers: AnswerBytes,
     gathered: Effort,
+    /// By the monotonic clock.
+    begun: u64,
     /// When patience ends.
     until: u64,
     phase: Phase,
@@ -250,6 +262,7 @@ impl<M: Machine> Transactions<M> {
         Transactions {
             node,
             life,
+            bundling: Bundling::new(topology.placement()),
             topology,
             atlas: None,
             strengths,
@@ -281,7 +294,7 @@ impl<M: Machine> Transactions<M> {
 
     /// Transactions that have not ended.
     pub fn active(&self) -> usize {
-        self.active.len()
+        self.active.values().map(|txn| txn.members.len().max(1)).sum()
     }
 
     /// Treats transactions with more voters than this as large ones: a simulation has few partitions.
@@ -304,14 +317,28 @@ impl<M: Machine> Transactions<M> {
 
     /// Begins a transaction; its end is a [`TxnEffect::Reply`] to `client`.
     pub fn begin(&mut self, client: ClientId, work: Work, now: Now, effects: &mut Vec<TxnEffect>) {
+        let Some(txn) = self.admit(client, work, now, effects) else { return };
+        let sequence = txn.id.sequence;
+        self.attempt(sequence, now, effects);
+    }
+
+    /// Makes a transaction of work, unless that ends at once.
+    fn admit(
+        &mut self,
+        client: ClientId,
+        work: Work,
+        now: Now,
+        effects: &mut Vec<TxnEffect>,
+    ) -> Option<&mut Txn> {
         if let Some(refusal) = self.hopeless(&work) {
             effects.push(TxnEffect::Reply(client, Ended::Refused(refusal)));
-            return;
+            return None;
         }
         let Some(primary) = self.primary(&work) else {
             effects.push(TxnEffect::Reply(client, Ended::Done(Vec::new())));
-            return;
+            return None;
         };
+        self.bundling.note_begun(&work);
         self.clock += 1;
         let sequence = self.next;
         self.next += 1;
@@ -327,15 +354,16 @@ impl<M: Machine> Transactions<M> {
             client,
             may_veto: work.is_one,
             work,
+            members: Vec::new(),
             primary,
             failures: 0,
             answers,
             gathered,
+            begun: now.mono,
             until,
             phase,
         };
-        self.active.insert(sequence, Box::new(txn));
-        self.attempt(sequence, now, effects);
+        Some(self.active.entry(sequence).or_insert(Box::new(txn)))
     }
 
     fn pause(&mut self, sequence: u64, lacking: PartitionId, now: Now) {
@@ -397,6 +425,7 @@ impl<M: Machine> Transactions<M> {
     /// long.
     pub fn tick(&mut self, now: Now, effects: &mut Vec<TxnEffect>) {
         let waited = self.patience.look(now.mono);
+        self.bundling.tick();
         let sequences: Vec<u64> = self.active.keys().copied().collect();
         for sequence in sequences {
             let Some(txn) = self.active.get_mut(&sequence) else { continue };
@@ -404,18 +433,25 @@ impl<M: Machine> Transactions<M> {
                 // It waits for no other one. Its client has a limit of its own.
                 txn.until = waited.saturating_add(self.wait_ms);
             }
-            let (id, primary) = (txn.id, txn.primary);
+            let (id, primary, is_bundle) = (txn.id, txn.primary, txn.is_bundle());
             match &mut txn.phase {
+                Phase::Pausing { .. } if is_bundle => self.dissolve(sequence, now, effects),
                 Phase::Deciding { since, .. } if *since + DECIDE_MAX_MS <= waited => {
                     let unknown = Ended::Unknown(Refusal::Unknown(primary));
-                    self.give_up(sequence, unknown, effects);
+                    self.answer(sequence, unknown, effects);
                 }
                 Phase::Deciding { asked, .. } if *asked + REDECIDE_AFTER_MS <= waited => {
                     *asked = waited;
                     self.ask_decision(id, primary, effects);
                 }
                 Phase::Deciding { .. } => {}
-                Phase::Voting(_) => self.tend_ballot(id, waited, effects),
+                Phase::Voting(_) => {
+                    if is_bundle && txn.begun + bundles::SLOW_MS <= now.mono {
+                        self.bundling.is_held_up = true;
+                        self.urge(id, Urge::Late, now, effects);
+                    }
+                    self.tend_ballot(id, waited, effects);
+                }
                 Phase::Pausing { lacking, .. } if txn.until <= waited => {
                     let refusal = Refusal::NoLeader(*lacking);
                     self.refuse(sequence, refusal, effects);
@@ -433,12 +469,6 @@ impl<M: Machine> Transactions<M> {
     /// A node says that it is busy with long work: whatever it holds is waited for.
     pub fn node_busy(&mut self, now: Now) {
         self.patience.busy(now.mono);
-    }
-
-    fn give_up(&mut self, sequence: u64, ended: Ended, effects: &mut Vec<TxnEffect>) {
-        if let Some(txn) = self.active.remove(&sequence) {
-            effects.push(TxnEffect::Reply(txn.client, ended));
-        }
     }
 
     fn ask_decision(&self, txn: TxnId, primary: PartitionId, effects: &mut Vec<TxnEffect>) {
@@ -479,7 +509,11 @@ impl<M: Machine> Transactions<M> {
     fn attempt(&mut self, sequence: u64, now: Now, effects: &mut Vec<TxnEffect>) {
         let done_below = self.done_below();
         let Some(txn) = self.active.get(&sequence) else { return };
-        if let Some(lacking) = self.lacking(&txn.work, true).or_else(|| self.silent(&txn.work)) {
+        let lacking = self.lacking(&txn.work, true).or_else(|| self.silent(&txn.work));
+        if txn.is_bundle() && (txn.id.attempt > 0 || lacking.is_some()) {
+            return self.dissolve(sequence, now, effects);
+        }
+        if let Some(lacking) = lacking {
             self.pause(sequence, lacking, now);
             return;
         }
@@ -539,8 +573,10 @@ impl<M: Machine> Transactions<M> {
         let (mut participants, waiting): (Participants, Awaiting) =
             txn.work.shares.iter().map(|(id, _)| *id).partition(votes);
         let voters = participants.len() as u16;
-        let is_direct =
-            waiting.is_empty() && (2..=self.direct_voters_max).contains(&participants.len());
+        // Replies that die with a leader would be missed by all members of a bundle.
+        let is_direct = !txn.is_bundle()
+            && waiting.is_empty()
+            && (2..=self.direct_voters_max).contains(&participants.len());
         participants.extend_from_slice(&waiting);
         let (synced, done_below) = (self.survives_power(&txn.work), self.done_below());
         let mut later = VoterPrepares::new();
@@ -752,6 +788,7 @@ impl<M: Machine> Transactions<M> {
     }
 
     fn on_wound(&mut self, id: TxnId, now: Now, effects: &mut Vec<TxnEffect>) {
+        self.bundling.note_wound();
         let Some(txn) = self.current(id) else { return };
         let wounded = match txn.phase {
             Phase::Voting(_) if kept(Rule::AllPreparedIsCommitted) => {
@@ -803,11 +840,12 @@ impl<M: Machine> Transactions<M> {
         self.end(sequence, Ended::Refused(refusal), effects);
     }
 
-    /// Aborts a transaction for good.
+    /// Aborts a transaction for good. A bundle is dissolved by the next tick: the reason may be one member's.
     fn end(&mut self, sequence: u64, ended: Ended, effects: &mut Vec<TxnEffect>) {
         self.abort(sequence, effects);
-        if let Some(txn) = self.active.remove(&sequence) {
-            effects.push(TxnEffect::Reply(txn.client, ended));
+        match self.active.get_mut(&sequence).filter(|txn| txn.is_bundle()) {
+            Some(bundle) => bundle.phase = Phase::Pausing { until: 0, lacking: bundle.primary },
+            None => self.answer(sequence, ended, effects),
         }
     }
 
@@ -818,14 +856,17 @@ impl<M: Machine> Transactions<M> {
     }
 
     fn done(&mut self, id: TxnId, replies: Vec<Replies>, effects: &mut Vec<TxnEffect>) {
-        if let Some(txn) = self.active.remove(&id.sequence) {
-            self.counts.commits += 1;
-            effects.push(TxnEffect::Reply(txn.client, Ended::Done(replies)));
-        }
+        let Some(txn) = self.active.get(&id.sequence) else { return };
+        self.counts.commits += txn.members.len().max(1) as u64;
+        self.answer(id.sequence, Ended::Done(replies), effects);
     }
 }
 
 impl Txn {
+    fn is_bundle(&self) -> bool {
+        !self.members.is_empty()
+    }
+
     /// Tells all participants how the attempt has ended.
     fn tell(&self, verdict: Verdict, effects: &mut Vec<TxnEffect>) {
         for (partition, _) in &self.work.shares {

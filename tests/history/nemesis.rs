@@ -8,7 +8,9 @@
 use crate::appends::judged;
 use crate::checker::assert_linearizable;
 use crate::dice::Dice;
-use crate::harness::{Client, Cluster, PATIENCE, Protocol, REPLICATED, StopAtEnd, eventually};
+use crate::harness::{
+    Client, Cluster, PATIENCE, Protocol, REPLICATED, StopAtEnd, eventually, http,
+};
 use crate::recorder::{Habits, Outcome, Recording, outcome};
 use crate::registers::{record, unknown};
 use redis::Value;
@@ -289,5 +291,75 @@ fn money_is_neither_made_nor_lost_whatever_happens() {
             held.iter().flatten().map(|held| held.parse::<i64>().expect("a number")).sum();
         assert_eq!(held, sum, "node {id}");
     }
+    cluster.wait_at_rest();
+}
+
+/// Counts up pairs of keys of its own, all in one pipeline, until stopped. Each pair has another step,
+/// so a reply that is meant for another transaction is noticed.
+fn counter(port: u16, keys: &[String], stop: &AtomicBool, counted: &AtomicU64) {
+    let lines = keys.chunks(2).zip(1..).flat_map(|(pair, step)| {
+        let add = |key| format!("INCRBY {key} {step}");
+        ["MULTI".into(), add(&pair[0]), add(&pair[1]), "EXEC".into()]
+    });
+    let (lines, mut connection): (Vec<String>, _) = (lines.collect(), None);
+    // How often each pair was counted at least, and at most.
+    let mut bounds = vec![(0_i64, 0_i64); keys.len() / 2];
+    while !stop.load(Ordering::Relaxed) {
+        let Some(client) = connected(&mut connection, port) else { continue };
+        bounds.iter_mut().for_each(|(_, most)| *most += 1);
+        let Ok(replies) = client.try_pipeline(&lines) else {
+            connection = None;
+            continue;
+        };
+        for ((reply, (least, most)), step) in
+            replies.into_iter().skip(3).step_by(4).zip(&mut bounds).zip(1..)
+        {
+            let is_discarded = reply.as_ref().is_err_and(|error| error.code() == Some("EXECABORT"));
+            match if is_discarded { Outcome::Refused } else { outcome("EXEC", reply) } {
+                Outcome::Answered(pair) => {
+                    let (one, other): (i64, i64) =
+                        redis::from_redis_value(pair).expect("two counts");
+                    assert_eq!((one, one % step), (other, 0));
+                    assert!(
+                        (*least + 1..=*most).contains(&(one / step)),
+                        "{one} / {step} after {least} of {most}"
+                    );
+                    (*least, *most) = (one / step, one / step);
+                    counted.fetch_add(1, Ordering::Relaxed);
+                }
+                Outcome::Refused => *most -= 1,
+                Outcome::Unknown => {}
+            }
+        }
+    }
+}
+
+#[test]
+fn bundled_transactions_count_once_whatever_happens() {
+    let mut cluster = Cluster::start_networked();
+    let (stop, counted) = (&AtomicBool::new(false), &AtomicU64::new(0));
+    let keys: Vec<String> = (0..360).map(|n| format!("count:{n}")).collect();
+    std::thread::scope(|scope| {
+        let _stop = StopAtEnd(stop);
+        for (own, n) in keys.chunks(60).zip(0..) {
+            let port = cluster.ports(n % 3 + 1).client;
+            scope.spawn(move || counter(port, own, stop, counted));
+        }
+        let mut nemesis = Nemesis::new(18);
+        while nemesis.goes_on() {
+            nemesis.strike(&mut cluster);
+        }
+        nemesis.rest_in_peace(&mut cluster);
+        eventually("transactions are bundled", PATIENCE, || {
+            let (_, metrics) = http(cluster.ports(1).http, "/metrics")?;
+            let count = metrics
+                .lines()
+                .find_map(|line| line.strip_prefix("quorate_transactions_bundled_total "))?;
+            (count != "0").then_some(())
+        });
+        let held = eventually("all are read", PATIENCE, || cluster.connect(2).mget(&keys).ok());
+        assert!(held.chunks(2).all(|pair| pair[0] == pair[1]), "{held:?}");
+    });
+    println!("{counted:?} transactions");
     cluster.wait_at_rest();
 }

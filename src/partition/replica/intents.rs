@@ -344,6 +344,7 @@ impl<M: Machine> Replica<M> {
 
     /// Runs what operations write, their replies long given.
     fn run_writes(&mut self, ops: Laid<'_>, stamp: Millis) {
+        self.prefetch(ops, 0);
         ops.iter().for_each(|op| self.run_write(&op, stamp));
     }
 

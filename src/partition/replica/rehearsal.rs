@@ -17,6 +17,7 @@ impl<M: Machine> Replica<M> {
         if let Some(replies) = foretell_all::<M>(ops.iter()) {
             return Ok(replies);
         }
+        self.prefetch(ops, 0);
         let mut replies = Replies::default();
         let tables = &self.tables;
         let value = |table, key: &[u8]| tables.value_bytes(table, tables.hasher().hash(key), key);

@@ -192,6 +192,20 @@ fn leaders_commit_and_unlock_without_the_coordinator() {
 }
 
 #[test]
+fn a_locked_key_holds_up_only_its_own_member_of_a_bundle() {
+    let mut run = Run::indirect().unwrap();
+    run.hold(bucket(1), Actor::Coordinator(BYSTANDER));
+    run.ask(&BOTH, APPEND, BYSTANDER);
+    run.pass_time(MOMENT_MS);
+    let asked = [(BOTH.to_vec(), APPEND), (vec![PARTITIONS, PARTITIONS + 1], APPEND)];
+    let first = run.world.ask_at_once(COORDINATOR, &asked);
+    run.until(SOON_MS, |run| run.is_done(first + 1)).unwrap();
+    assert!(!run.is_done(first));
+    assert_eq!(run.world.coordinators[COORDINATOR].counts().aborts, 1, "they were a bundle");
+    run.ends_well().unwrap();
+}
+
+#[test]
 fn lost_votes_are_repeated_long_before_a_poll() {
     let mut run = Run::new().unwrap();
     run.world.loses = is_direct_vote;

@@ -123,7 +123,7 @@ impl<M: Machine> Transactions<M> {
             } else if deciding && primary_lost {
                 // The participants ask the primary, or each other, by themselves.
                 let unknown = Ended::Unknown(Refusal::Unreachable(node));
-                self.give_up(sequence, unknown, effects);
+                self.answer(sequence, unknown, effects);
             } else if !deciding && let Some(refusal) = self.hopeless(&txn.work) {
                 self.refuse(sequence, refusal, effects);
             } else if !deciding {

@@ -129,6 +129,16 @@ impl goldenscript::Runner for Script {
                 let work = Work { is_one, ..work(mode, &ids) };
                 self.0.begin(client, work, now, &mut effects);
             }
+            // Each word is a client's write, with a digit for each partition.
+            "arrive" => {
+                let arrivals = args.words().into_iter().zip(1..).map(|(word, client)| {
+                    let ids: Vec<_> =
+                        word.bytes().map(|digit| PartitionId((digit - b'0').into())).collect();
+                    (ClientId(client), work(Mode::Write, &ids))
+                });
+                self.0.begin_all(arrivals.collect(), now, &mut effects);
+            }
+            "full" => handle(&mut self.0, ToCoordinator::Full { txn }, &mut effects),
             "granted" => {
                 let length: usize = args.key("length", 0)?;
                 for word in args.words() {
@@ -351,6 +361,7 @@ fn scripts() {
         "classes",
         "one_round",
         "missing_votes",
+        "bundles",
     ];
     for name in scripts {
         let homes = Topology::of_leaders([NodeId(1), NodeId(2), NodeId(3)]).view();

@@ -231,7 +231,7 @@ impl<M: Machine> Transactions<M> {
             if matches!(poll.urge, Urge::Wound) { WOUND_AGAIN_MS } else { POLL_AGAIN_MS };
         if poll.until <= waited {
             let missing = ballot.waiting.first().copied().unwrap_or(txn.primary);
-            self.give_up(id.sequence, Ended::Unknown(Refusal::Unknown(missing)), effects);
+            self.answer(id.sequence, Ended::Unknown(Refusal::Unknown(missing)), effects);
         } else if poll.asked + again_ms <= waited {
             let urge = poll.urge;
             ballot.poll(id, urge, waited, effects);
