@@ -174,6 +174,11 @@ impl Machine for Redis {
         }
     }
 
+    fn repeats(code: OpCode) -> bool {
+        let names = ["srandmember", "hrandfield", "zrandmember", "sort", "sort_ro"];
+        spec::by_code(code).is_some_and(|(spec, _)| names.contains(&spec.name))
+    }
+
     fn roams(op: &Op<'_>) -> bool {
         spec::by_code(op.head.code).is_some_and(|(spec, _)| sort::roams(spec, op.args.iter()))
     }

@@ -144,6 +144,7 @@ fn prepare(writer: &mut EntryWriter, sequence: u64, key: &str, work: Prepared) {
         work,
         done_below: 2,
         is_direct: false,
+        is_bundle: false,
     };
     let granule = Granule::Key(TableIndex::default(), key.into());
     writer.prepare(&prepare, &[Claim { granule, access: Access::Write }]);

@@ -70,6 +70,11 @@ pub trait Machine: 'static {
     /// table other than their own), in order; duplicates are visited again.
     fn keys(op: &Op<'_>, visit: &mut dyn FnMut(TableIndex, &[u8]));
 
+    /// Whether the operation may answer or store the same element more often than it has arguments.
+    fn repeats(_: OpCode) -> bool {
+        false
+    }
+
     /// Whether the operation may look at keys that it does not name.
     fn roams(_: &Op<'_>) -> bool {
         false

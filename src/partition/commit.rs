@@ -27,7 +27,8 @@ use crate::txn::protocol::{Decide, Knowledge, Lock, Prepare, Ticket, ToPartition
 pub(super) enum Deferred {
     /// A `Lock` whose keys are locked: reads and images show what was proposed before them.
     Grant(Box<Lock>, u64),
-    /// A `Prepare` whose keys are locked: whether its watched keys have changed shows then.
+    /// A `Prepare` whose keys are locked: whether its watched keys have changed shows then, and how
+    /// large the values of a bundle are.
     Prepare(Box<Prepare>, u64),
     /// Unlogged locks count as held only at a leader that certainly still leads: under a lease, or
     /// once a majority has confirmed it after it was asked.

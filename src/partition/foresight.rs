@@ -2,8 +2,9 @@
 //! replies.
 
 use super::Partition;
-use crate::batch::Op;
-use crate::batch::machine::{ANSWERS_TOGETHER_MAX, Machine, foresee_effort};
+use super::pending::Prospect;
+use crate::batch::machine::{ANSWERS_TOGETHER_MAX, Machine, foresee_effort, foretell_all};
+use crate::batch::{Batch, Op};
 use crate::ids::{Now, TableIndex, TxnId};
 use crate::store::key_state::KeyState;
 use crate::store::tables::Access;
@@ -14,6 +15,9 @@ use std::collections::BTreeMap;
 /// as a batch has operations, make no long replies.
 const GROWN_BYTES: usize = 4 << 10;
 
+/// The most that a bundle's share may come to if each of its arguments called for all of its values.
+const BUNDLE_BYTES_MAX: usize = ANSWERS_TOGETHER_MAX / 8;
+
 /// What the operations of a batch that wait will have done to the values that later ones answer
 /// with.
 #[derive(Debug, Default)]
@@ -22,6 +26,12 @@ pub struct Foresight {
     grown: BTreeMap<(TableIndex, u64), usize>,
     /// Some value may grow by more than is written.
     stretched: bool,
+}
+
+/// The operations of a bundle whose replies depend on its keys.
+fn rehearsed_bundle<M: Machine>(prepare: &Prepare) -> Option<&Batch> {
+    let Prepared::Share(Share { batch, .. }) = &prepare.work else { return None };
+    (prepare.is_bundle && foretell_all::<M>(batch.iter()).is_none()).then_some(batch)
 }
 
 impl<M: Machine> Partition<M> {
@@ -80,6 +90,22 @@ impl<M: Machine> Partition<M> {
         bytes
     }
 
+    /// Whether the values of a bundle cannot be measured yet: writes to them are on their way through the log.
+    pub(super) fn awaits_values(&mut self, prepare: &Prepare) -> bool {
+        let (Some(batch), Some(journal)) = (rehearsed_bundle::<M>(prepare), &mut self.journal)
+        else {
+            return false;
+        };
+        let mut awaits = false;
+        for op in batch.iter() {
+            M::keys(&op, &mut |table, key| {
+                let prospect = journal.prospect(self.replica.tables().key(table, key));
+                awaits |= !matches!(prospect, Prospect::Applied);
+            });
+        }
+        awaits
+    }
+
     /// Whether a share of an attempt with voters may reply with more than its part of what a
     /// transaction may. Any of its keys is taken to get all that the share writes or could move.
     pub(super) fn is_lengthy(&self, prepare: &Prepare) -> bool {
@@ -96,6 +122,15 @@ impl<M: Machine> Partition<M> {
             });
             (keys, bytes)
         };
+        if prepare.is_bundle {
+            // Its members would share the limit of one reply, and wait for copies of each other's values.
+            return rehearsed_bundle::<M>(prepare).is_some_and(|batch| {
+                self.replica.prefetch(batch.laid(), 0);
+                let bytes =
+                    batch.iter().map(|op| held(&op).1).fold(batch.bytes(), usize::saturating_add);
+                bytes.saturating_mul(batch.iter().map(|op| op.args.len()).sum()) > BUNDLE_BYTES_MAX
+            });
+        }
         let brought = |op: Op<'_>| {
             let moved = match held(&op) {
                 (2.., bytes) => bytes,
@@ -108,10 +143,8 @@ impl<M: Machine> Partition<M> {
         let mut written = None;
         let replies = batch.iter().map(|op| {
             M::reply_bytes(&op, &mut || {
-                let written = written.get_or_insert_with(|| {
-                    self.replica.prefetch(batch.laid(), 0);
-                    writes().map(brought).fold(0, usize::saturating_add)
-                });
+                let written = written
+                    .get_or_insert_with(|| writes().map(brought).fold(0, usize::saturating_add));
                 let (keys, bytes) = held(&op);
                 written.saturating_mul(keys).saturating_add(bytes)
             })

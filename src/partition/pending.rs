@@ -3,7 +3,7 @@
 //! A script runs at the leader before its effects are logged, so it has to see all that was proposed before
 //! it. What an earlier script leaves in a key is known. What another operation leaves is not known before it is
 //! applied, and a script that meets such a key goes the way of a transaction. Only a partition that runs
-//! scripts keeps this.
+//! scripts or measures bundles keeps this.
 
 use crate::batch::Op;
 use crate::batch::machine::{Machine, Scope};

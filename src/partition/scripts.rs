@@ -356,6 +356,7 @@ fn prepare_from(
         work,
         done_below,
         is_direct,
+        is_bundle: false,
     };
     Ok((prepare, claims))
 }

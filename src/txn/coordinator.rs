@@ -594,6 +594,7 @@ impl<M: Machine> Transactions<M> {
                 work,
                 done_below,
                 is_direct,
+                is_bundle: txn.is_bundle(),
             });
             match votes(&id) || voters > 0 && !kept(Rule::VotersPrepareLast) {
                 true => later.push((id, prepare)),

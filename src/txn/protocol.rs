@@ -365,6 +365,9 @@ pub struct Prepare {
     /// that depend on the keys then go to the Coordinator as the share is applied.
     #[serde(default)]
     pub is_direct: bool,
+    /// Its operations are those of several transactions. Only a [`Prepared::Share`] can be.
+    #[serde(skip)]
+    pub is_bundle: bool,
 }
 
 impl Prepare {

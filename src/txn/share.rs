@@ -29,12 +29,13 @@ const WHOLE: u8 = u8::MAX;
 /// Bytes of a claim before its key.
 const CLAIM_BYTES: usize = 6;
 
-/// The flags: [`PrepareHead::synced`], [`PrepareHead::replies`], that a stamp follows, and
-/// [`PrepareHead::is_direct`].
+/// The flags: [`PrepareHead::synced`], [`PrepareHead::replies`], that a stamp follows,
+/// [`PrepareHead::is_direct`] and [`PrepareHead::is_bundle`].
 const SYNCED: u8 = 1;
 const REPLIES: u8 = 2;
 const CHECKED: u8 = 4;
 const DIRECT: u8 = 8;
+const BUNDLE: u8 = 16;
 
 /// What a prepare says beside its work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +60,8 @@ pub struct PrepareHead {
     pub checked: Option<Millis>,
     /// [`Prepare::is_direct`].
     pub is_direct: bool,
+    /// [`Prepare::is_bundle`].
+    pub is_bundle: bool,
 }
 
 impl From<&Prepare> for PrepareHead {
@@ -76,6 +79,7 @@ impl From<&Prepare> for PrepareHead {
             voters,
             checked,
             is_direct: prepare.is_direct,
+            is_bundle: prepare.is_bundle,
         }
     }
 }
@@ -132,6 +136,7 @@ impl<'a> PreparedShare<'a> {
             synced: flags & SYNCED != 0,
             replies: flags & REPLIES != 0,
             is_direct: flags & DIRECT != 0,
+            is_bundle: flags & BUNDLE != 0,
             voters: u16::from_le_bytes(*voters),
             checked: checked.first_chunk().map(|stamp| Millis(u64::from_le_bytes(*stamp))),
         };
@@ -156,6 +161,7 @@ pub fn put(out: &mut Vec<u8>, prepare: &Prepare, batch: &Batch, claims: &[Claim]
         flag(head.synced, SYNCED)
             | flag(head.replies, REPLIES)
             | flag(head.is_direct, DIRECT)
+            | flag(head.is_bundle, BUNDLE)
             | flag(head.checked.is_some(), CHECKED),
     );
     if let Some(stamp) = head.checked {

@@ -96,6 +96,7 @@ fn read(bytes: &[u8]) -> Option<Prepare> {
         work: Prepared::Share(share),
         done_below: head.done_below,
         is_direct: head.is_direct,
+        is_bundle: head.is_bundle,
     })
 }
 
@@ -120,6 +121,7 @@ mod tests {
             checked: Some(Millis(77)),
             synced: true,
             term,
+            is_bundle: matches!(work, Prepared::Share(_)),
             work,
             done_below: 2,
             is_direct: true,

@@ -234,3 +234,28 @@ fn increments_survive_transactions_on_their_key() {
     let sum = cluster.connect(2).say(&format!("GET {counter}"));
     assert_eq!(sum, format!("\"{}\"", 3 * EACH));
 }
+
+#[test]
+fn transactions_that_arrive_together_share_no_limit_of_replies() {
+    let cluster = Cluster::start();
+    let (mut client, value) = (cluster.connect(1), "v".repeat(300_000));
+    client.say(&format!("HSET {{a}}hash f {value}"));
+    client.say(&format!("SADD {{a}}set {value}"));
+    for greedy in [format!("HMGET {{a}}hash{}", " f".repeat(250)), "SRANDMEMBER {a}set -250".into()]
+    {
+        let name = &greedy[..5];
+        let modest = (0..3).flat_map(|n| {
+            [
+                "MULTI".into(),
+                format!("INCR {{a}}{name}{n}"),
+                format!("INCR {{b}}{name}{n}"),
+                "EXEC".into(),
+            ]
+        });
+        let first = ["MULTI", "SET {b}k 1", &greedy, &greedy, "EXEC"].map(String::from);
+        let told = client.try_pipeline(&modest.chain(first).collect::<Vec<_>>()).expect("replies");
+        for reply in told.into_iter().take(12).skip(3).step_by(4) {
+            assert_eq!(reply.expect(name), redis::Value::Array(vec![redis::Value::Int(1); 2]));
+        }
+    }
+}

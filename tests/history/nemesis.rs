@@ -163,7 +163,7 @@ fn scripts_show_no_cycle_whatever_happens() {
     let names = cluster.keys_everywhere("list", 2);
     judged(&mut cluster, &names, |cluster, book| {
         // Lists that are long are not sent to the node that runs the script.
-        book.more(3_000);
+        (0..30).for_each(|_| book.more(100));
         book.use_scripts();
         let mut nemesis = Nemesis::new(15);
         while nemesis.goes_on() {

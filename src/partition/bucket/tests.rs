@@ -334,6 +334,7 @@ fn a_watched_key_that_expires_while_its_transaction_is_logged_is_still_seen() {
             work: Prepared::Share(Share { batch, claims: Vec::new(), watched }),
             done_below: 0,
             is_direct: false,
+            is_bundle: false,
         })));
         alone.mono += late;
         for _ in 0..4 {

@@ -213,7 +213,7 @@ impl<M: Machine> Partition<M> {
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        match watched(&prepare).is_empty() {
+        match watched(&prepare).is_empty() && !self.awaits_values(&prepare) {
             true => self.log_intent(prepare, now, effects),
             false => self.when_applied(Deferred::Prepare, prepare, now, effects),
         }

@@ -40,6 +40,7 @@ fn prepare(work: Prepared) -> (Prepare, Vec<Claim>) {
         work,
         done_below: 2,
         is_direct: false,
+        is_bundle: false,
     };
     let whole = Claim { granule: Granule::Whole, access: Access::Read };
     (prepare, vec![Claim { granule, access: Access::Write }, whole])

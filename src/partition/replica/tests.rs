@@ -145,6 +145,7 @@ impl Story {
             work: Prepared::Share(Share { batch, ..Share::default() }),
             done_below: self.sequence.saturating_sub(20 + self.roll(20)),
             is_direct: false,
+            is_bundle: false,
         };
         self.writer.prepare(&prepare, &claims);
         self.open.push(txn);
@@ -278,6 +279,7 @@ fn share(batch: Batch, sequence: u64, done_below: u64) -> (Prepare, Vec<Claim>) 
         work: Prepared::Share(Share { batch, ..Share::default() }),
         done_below,
         is_direct: false,
+        is_bundle: false,
     };
     (prepare, claims)
 }

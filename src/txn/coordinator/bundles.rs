@@ -3,7 +3,7 @@
 //!
 //! A share of a bundle is the shares of its members end to end, in the same order at every partition. So
 //! its commit runs the members one after the other, for one prepare, intent and mark a partition.
-//! Participants know nothing of it.
+//! A participant turns it down if its replies would take large values to work out.
 //!
 //! No member is to suffer for another. All need the same majorities, and a bundle has one attempt: if
 //! that is refused, wounded or slow, the members go on alone, each to its own end.
@@ -132,10 +132,11 @@ impl<M: Machine> Transactions<M> {
             self.strength(*id) == self.strength(first)
                 && share.watched.is_empty()
                 && share.claims.is_empty()
-                && share
-                    .batch
-                    .iter()
-                    .all(|op| M::scope(op.head.code) == Scope::Keys && M::stretches(&op) == 0)
+                && share.batch.iter().all(|op| {
+                    M::scope(op.head.code) == Scope::Keys
+                        && M::stretches(&op) == 0
+                        && !M::repeats(op.head.code)
+                })
         };
         let bytes: usize = work.shares.iter().map(|(_, share)| share.batch.written_bytes()).sum();
         work.mode == Mode::Write
