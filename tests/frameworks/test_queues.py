@@ -151,7 +151,9 @@ def test_acknowledged_jobs_run(framework, kills, tmp_path):
         parked = of_kind("parked", filed)
         assert bool(parked) == bool(kills and framework.drops)
         queue.wait_for(parked, "ran")
-        queue.wait_for(filed, "ran", spare=mishaps * framework.drops)
+        abandoned = queue.jobs("abandoned")
+        assert len(abandoned) <= mishaps
+        queue.wait_for(filed - abandoned, "ran", spare=mishaps * framework.drops)
 
     journal = queue.journal
     assert kills or not journal["error"]

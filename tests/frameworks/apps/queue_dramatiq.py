@@ -6,12 +6,25 @@ import sys
 import time
 
 import dramatiq
-from common import main, produce, url, work
+from common import main, note, produce, url, work
 from dramatiq.brokers.redis import MAINTENANCE_SCALE, RedisBroker
 from dramatiq.results import Results
 from dramatiq.results.backends import RedisBackend
 
-broker = RedisBroker(url=url())
+
+class NotingBroker(RedisBroker):
+    """Notes a retry that could not be filed. Dramatiq only logs that, and then deletes the job."""
+
+    def enqueue(self, message, *, delay=None):
+        try:
+            return super().enqueue(message, delay=delay)
+        except Exception:
+            if delay is not None and message.options.get("retries"):
+                note("abandoned", job=message.args[0])
+            raise
+
+
+broker = NotingBroker(url=url())
 broker.add_middleware(Results(backend=RedisBackend(url=url())))
 dramatiq.set_broker(broker)
 run = dramatiq.actor(work, store_results=True, min_backoff=50, max_backoff=100)
