@@ -67,11 +67,9 @@ const POINTER: usize = size_of::<*mut Large>();
 /// rounded up here costs nothing there and [`Item::bytes`] is what an item takes.
 #[inline]
 pub(super) const fn class(len: usize) -> usize {
-    if len <= 128 {
-        return len.next_multiple_of(16);
-    }
-    let octave = 1 << (len - 1).ilog2();
-    len.next_multiple_of(octave / 4)
+    let step = if len <= 128 { 16 } else { (1 << (len - 1).ilog2()) / 4 };
+    // The step is a power of two. `next_multiple_of` would compile to a branch.
+    (len + step - 1) & !(step - 1)
 }
 
 /// Bytes of a cache line.
@@ -434,21 +432,30 @@ impl Item {
     /// Replaces value and expiry; the value is given as a whole.
     #[inline]
     pub fn set(&mut self, value: &[u8], expires: Option<Millis>) {
-        drop(self.take_large());
-        let old = self.as_ref().shape();
-        let new =
-            Shape { volatile: expires.is_some(), ..old.with_value(value.len(), Encoding::Plain) };
-        if old.volatile != new.volatile || old.bytes() != new.bytes() {
+        if !self.overwrite(value, expires) {
             // A new allocation rather than a longer one, which would copy the old value.
-            let item = Item::new(self.as_ref().key(), value, expires);
-            *self = item;
-            return;
+            *self = Item::new(self.as_ref().key(), value, expires);
+        }
+    }
+
+    /// Replaces the value and the expiry in place. Returns false and changes nothing if the item
+    /// would change in size, or would gain or lose an expiry.
+    #[inline]
+    pub(super) fn overwrite(&mut self, value: &[u8], expires: Option<Millis>) -> bool {
+        let old = self.as_ref().shape();
+        let new = old.with_value(value.len(), Encoding::Plain);
+        if old.encoding.is_large()
+            || old.volatile != expires.is_some()
+            || old.bytes() != new.bytes()
+        {
+            return false;
         }
         self.write_shape(new);
         self.fill(0, value);
         if let Some(expires) = expires {
             self.write_expiry(expires);
         }
+        true
     }
 
     /// Appends to the value, a string, and returns its new length.

@@ -58,6 +58,7 @@ use crate::large::Large;
 use cell::Cell;
 use copying::Copying;
 pub(crate) use copying::Purpose;
+use quorate_base::ids::Millis;
 use segment::{CELLS_SPLIT, Segment};
 
 /// A scan's cursor is less than two to this power: the bits above are the caller's.
@@ -217,6 +218,20 @@ impl Table {
         self.item_bytes = self.item_bytes - before.0 + after.0;
         self.volatile = self.volatile - usize::from(before.1) + usize::from(after.1);
         result
+    }
+
+    /// Calls [`Item::overwrite`] on the item at `place`. That leaves the table's totals unchanged, so
+    /// it takes about half the instructions of [`Table::edit`].
+    #[inline]
+    pub(crate) fn overwrite(
+        &mut self,
+        place: CellPlace,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) -> bool {
+        self.about_to_change(place);
+        let cell = self.segments[place.segment as usize].at_mut(place.cell as usize);
+        cell.edit(|item| item.overwrite(value, expires)).unwrap_or_else(|| stale(place))
     }
 
     /// Sets the second in which the item at a place just found was last used.

@@ -615,17 +615,18 @@ impl Tables {
             self.insert(table, hash, Item::new(key, value, fresh));
             return;
         };
-        let large = items.edit(place, |item| {
-            let expires = match expires {
-                Expires::Keep => item.as_ref().expires(),
-                Expires::Never | Expires::At(_) => fresh,
-            };
-            let large = item.take_large();
-            item.set(value, expires);
-            large
-        });
+        let expires = match expires {
+            Expires::Keep => items.at(place).expires(),
+            Expires::Never | Expires::At(_) => fresh,
+        };
+        if items.overwrite(place, value, expires) {
+            items.use_at(place, second);
+            return;
+        }
+        let item = Item::new(key, value, expires);
+        let mut old = items.edit(place, |old| std::mem::replace(old, item));
         items.use_at(place, second);
-        Tables::bury(&mut self.remains, large);
+        Tables::bury(&mut self.remains, old.take_large());
     }
 
     /// Gives the key a string that is encoded so. It may have expired already: what is deleted in an eventual
