@@ -226,12 +226,11 @@ pub(super) fn failed(what: &str, path: &Path) -> impl FnOnce(io::Error) -> Error
 
 /// The error for a file that could not grow by `needed` bytes.
 pub(super) fn no_room(path: &Path, needed: u64) -> impl FnOnce(io::Error) -> Error {
-    let file = path.to_owned();
     move |cause| match cause.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => {
-            Error::Full(Full { file, needed, cause })
+            Error::Full(Full { file: path.to_owned(), needed, cause })
         }
-        _ => Error::Io(format!("cannot write {}", file.display()), cause),
+        _ => Error::Io(format!("cannot write {}", path.display()), cause),
     }
 }
 

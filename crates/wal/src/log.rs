@@ -463,7 +463,7 @@ impl<D: Disk> SegmentLog<D> {
             body,
         };
         batch.encode(self.frame.begin(offset, bytes as usize + END));
-        for record in record::records(body) {
+        for record in record::unverified(body) {
             let Ok(record) = record else {
                 unreachable!("records are read as they were written");
             };

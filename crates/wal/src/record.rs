@@ -175,6 +175,18 @@ impl Kind {
 /// The records of a batch's body, in order. Ends early, with an `Err` that says where, at one that
 /// does not hold together.
 pub(super) fn records(body: &[u8]) -> impl Iterator<Item = Result<Record<'_>, usize>> {
+    split(body, read)
+}
+
+/// Like [`records`], but skips the checksums. Use it only for bytes that come from [`Records`].
+pub(super) fn unverified(body: &[u8]) -> impl Iterator<Item = Result<Record<'_>, usize>> {
+    split(body, parse)
+}
+
+fn split(
+    body: &[u8],
+    read: impl Fn(&[u8]) -> Option<Record<'_>>,
+) -> impl Iterator<Item = Result<Record<'_>, usize>> {
     let mut at = 0;
     std::iter::from_fn(move || {
         if at >= body.len() {
@@ -189,11 +201,16 @@ pub(super) fn records(body: &[u8]) -> impl Iterator<Item = Result<Record<'_>, us
 
 /// The record at the start of `bytes`, if a whole and undamaged one is there.
 pub(super) fn read(bytes: &[u8]) -> Option<Record<'_>> {
+    let record = parse(bytes)?;
+    let crc = u32::from_le_bytes(array(bytes, 0));
+    (crc32fast::hash(&bytes[4..RECORD_HEADER + record.payload.len()]) == crc).then_some(record)
+}
+
+/// Parses the record at the start of `bytes` without verifying its checksum.
+fn parse(bytes: &[u8]) -> Option<Record<'_>> {
     let length = payload_length(bytes)?;
     let end = RECORD_HEADER.checked_add(length)?;
     let record = bytes.get(..end)?;
-    let crc = u32::from_le_bytes(array(record, 0));
-    (crc32fast::hash(&record[4..]) == crc).then_some(())?;
     let index = u64::from_le_bytes(array(record, 12));
     (index <= INDEX_MAX).then_some(())?;
     Some(Record {
