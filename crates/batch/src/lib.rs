@@ -199,6 +199,12 @@ impl Batch {
         self.ops.push(Placed { head, args_end: self.ends.len() as u32 });
     }
 
+    /// Reserves space for `bytes` more bytes of arguments.
+    #[inline]
+    pub fn reserve(&mut self, bytes: usize) {
+        self.data.reserve(bytes);
+    }
+
     /// Appends a copy of another batch's operation.
     pub fn push_op(&mut self, op: &Op<'_>) {
         let start = self.data.len() as u32;

@@ -302,6 +302,7 @@ fn per_key(spec: &Spec, data: &Data, merge: Merge, argv: Argv<'_>, place: &Placi
         let head = place.head(data, argv.get(at));
         let batch = &mut shares.entry(head.partition).or_default().batch;
         placed.push((head.partition, batch.len() as u32));
+        batch.reserve(argv.from(at).take(step).map(<[u8]>::len).sum());
         batch.push(head, argv.from(at).take(step));
     }
     let layout = in_order(merge, &shares, placed);
