@@ -99,6 +99,9 @@ pub struct LogCounts {
     pub bytes: AtomicU64,
     /// Bytes of records copied forward.
     pub copied: AtomicU64,
+    /// Bytes of the largest write that has begun since the watchdog last reset this field, or 0 if no
+    /// write was large.
+    pub large_write: AtomicU64,
 }
 
 /// What a log takes and has done, as [`LogCounts`] tells it.

@@ -55,6 +55,8 @@ mod formation;
 mod harness;
 #[path = "cluster/http.rs"]
 mod http;
+#[path = "cluster/liveness.rs"]
+mod liveness;
 #[path = "cluster/load.rs"]
 mod load;
 #[path = "cluster/messages.rs"]
@@ -73,6 +75,8 @@ mod resources;
 mod scripts;
 #[path = "cluster/server.rs"]
 mod server;
+#[path = "cluster/stalls.rs"]
+mod stalls;
 #[path = "cluster/transactions.rs"]
 mod transactions;
 #[path = "cluster/wire.rs"]

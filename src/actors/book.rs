@@ -210,8 +210,9 @@ impl Book {
 
     /// Tells those who wait for others that a node is busy with long work.
     pub fn tell_busy(&self, node: NodeId) {
-        self.buckets.iter().for_each(|bucket| bucket.do_send(NodeBusy(node)));
-        self.coordinator.do_send(coordinator::NodeBusy);
+        // A stalled actor's mailbox must not grow, and its timers are not running.
+        self.buckets.iter().for_each(|bucket| drop(bucket.try_send(NodeBusy(node))));
+        drop(self.coordinator.try_send(coordinator::NodeBusy));
     }
 
     /// Tells this node's lock manager.

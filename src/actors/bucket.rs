@@ -13,10 +13,11 @@ mod report;
 mod scripts;
 
 pub use self::messages::{
-    Answer, Archived, Ask, Connect, Execute, Failure, ForPartitions, Granted, HandOver, Identify,
-    Inform, Invalidate, Learn, MailHeard, Mailed, Meet, NodeBusy, NodeDown, NodeSuspected, NodeUp,
-    Obey, Observe, Outcome, Raft, Reborn, Rejoin, Relive, Retire, Run, SendMail, Serve, Settle,
-    ShowDenials, Snapshot, Stand, Wake, Watch, Wire,
+    Answer, Archived, Ask, Connect, DiskBusy, Execute, Failure, ForPartitions, Granted, HandOver,
+    Identify, Inform, Invalidate, Learn, MailHeard, Mailed, Meet, NodeBusy, NodeDown,
+    NodeSuspected, NodeUp, Obey, Observe, Outcome, Raft, Reborn, Rejoin, Relive, Retire, Run,
+    SendMail, Serve, ServingLease, Settle, ShowDenials, Snapshot, Stand, Wake, Watch, Wire,
+    not_executed,
 };
 pub use self::moves::Move;
 pub use self::report::{PartitionReport, Report};
@@ -31,9 +32,9 @@ use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::local::{Local, Setup};
 use crate::actors::log::{Fetched, Link, Persisted, Pinned};
 use crate::actors::peer::{self, Convey};
-use crate::actors::pulse;
 use crate::actors::session;
 use crate::actors::submission::{Served, Slot, Submitted};
+use crate::net::frame::PIECE_BYTES;
 use crate::net::listen::TcpStream;
 use actix::fut::ActorFuture;
 use actix::{Actor, Addr, AsyncContext, Context, Handler, MessageResult};
@@ -100,6 +101,15 @@ enum Asker {
 }
 
 impl Asker {
+    /// Returns the end of the serving lease, if the batch came from another node.
+    fn deadline(&self) -> Option<Now> {
+        match self {
+            Asker::Here(..) => None,
+            Asker::Elsewhere(answer) => answer.deadline(),
+            Asker::Partly(partly) => partly.asker.deadline(),
+        }
+    }
+
     fn give(self, batch: Batch, replies: Replies) {
         match self {
             Asker::Here(slot, begun) => slot.give(Served { batch, replies, took: begun.elapsed() }),
@@ -149,6 +159,16 @@ impl Bucket {
     fn now(&self) -> Now {
         let Now { wall, mono } = (self.clock)();
         Now { wall, mono: mono.saturating_sub(self.epoch) }
+    }
+
+    /// Returns whether a request with this deadline may have been abandoned.
+    fn is_past(&self, deadline: Option<Now>) -> bool {
+        deadline.is_some_and(|deadline| (self.clock)().may_be_past(deadline))
+    }
+
+    /// Passes the deadline of another node's batch to the core, on the core's clock.
+    fn note_deadline(&mut self, parked: Parked, deadline: Now) {
+        self.core.note_deadline(parked, deadline.mono.saturating_sub(self.epoch));
     }
 
     /// Counts the tables' bytes into those of the node.
@@ -311,7 +331,6 @@ impl Actor for Bucket {
             }
         });
         run_interval(ctx, BEAT, |bucket, _| {
-            pulse::rest((bucket.clock)());
             bucket.core.beat(bucket.now());
             if let Some(local) = &bucket.local {
                 local.has_slept();
@@ -325,18 +344,32 @@ impl Actor for Bucket {
 impl Handler<Execute> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, execute: Execute, _: &mut Context<Self>) {
-        let Execute { batch, mut replies, answer } = execute;
-        if answer.is_late((self.clock)()) {
-            replies.not_leader = (0..batch.len() as u32).collect();
-            (0..batch.len()).for_each(|_| replies.end());
-            return answer.give(batch, replies);
+    fn handle(&mut self, execute: Execute, ctx: &mut Context<Self>) {
+        if self.is_past(execute.answer.deadline()) {
+            actix_rt::spawn(defer_or_reject(execute, self.clock, ctx.address()));
+            return;
         }
+        let Execute { batch, replies, answer } = execute;
         let asker = Asker::Elsewhere(answer);
         if let Some((batch, replies, asker)) = self.consult(batch, replies, asker) {
             self.execute(batch, replies, asker);
         }
     }
+}
+
+/// Handles a request whose lease has expired. A short request is rejected, and its sender retries.
+///
+/// A long request waits until the lease is renewed or revoked. Copying the request can itself outlast
+/// the lease, so every retry might be rejected too.
+async fn defer_or_reject(execute: Execute, clock: fn() -> Now, bucket: Addr<Bucket>) {
+    let lease = execute.answer.lease().filter(|_| execute.batch.bytes() > PIECE_BYTES).cloned();
+    if let Some(mut lease) = lease
+        && lease.wait_for(|until| !clock().may_be_past(*until)).await.is_ok()
+    {
+        return bucket.do_send(execute);
+    }
+    let replies = not_executed(&execute.batch);
+    execute.answer.give(execute.batch, replies);
 }
 
 impl Handler<Serve> for Bucket {
@@ -506,7 +539,17 @@ impl Handler<Granted> for Bucket {
     fn handle(&mut self, granted: Granted, _: &mut Context<Self>) {
         let now = self.now();
         let Granted { partition, ticket } = granted;
-        self.core.granted(partition, ticket, now, &mut self.out);
+        let forwarded = self.core.batch_of(ticket).and_then(|parked| {
+            Some((parked, self.parked.get(parked.place as usize)?.as_ref()?.deadline()?))
+        });
+        // Another node may have abandoned its request during the wait for the lock.
+        match self.is_past(forwarded.map(|(_, deadline)| deadline)) {
+            true => self.core.withdraw(ticket, &mut self.out),
+            false => self.core.granted(partition, ticket, now, &mut self.out),
+        }
+        if let Some((parked, deadline)) = forwarded {
+            self.note_deadline(parked, deadline);
+        }
         self.answer();
     }
 }
@@ -515,7 +558,6 @@ impl Handler<Wire> for Bucket {
     type Result = ();
 
     fn handle(&mut self, wire: Wire, ctx: &mut Context<Self>) {
-        pulse::begin(self.clock, &wire.0);
         self.own = copies::own(self.core.has_copies(), ctx);
         self.local = Some(Local::new(wire.0, ctx.address(), self.setup.clone()));
         self.log = wire.1;
@@ -578,7 +620,18 @@ impl Handler<NodeBusy> for Bucket {
 
     fn handle(&mut self, NodeBusy(node): NodeBusy, _: &mut Context<Self>) {
         let now = self.now();
-        self.core.node_busy(node, now);
+        match self.local.as_ref().is_some_and(|local| local.book.node == node) {
+            true => self.core.this_node_busy(now),
+            false => self.core.node_busy(node, now),
+        }
+    }
+}
+
+impl Handler<DiskBusy> for Bucket {
+    type Result = ();
+
+    fn handle(&mut self, _: DiskBusy, _: &mut Context<Self>) {
+        self.core.disk_busy();
     }
 }
 

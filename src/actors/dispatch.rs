@@ -41,7 +41,7 @@ impl Dispatch {
     pub fn to_replica(&mut self, book: &Book, node: NodeId, to: PartitionId, message: ToPartition) {
         match node == book.node {
             true => self.to_partition_here(book, to, message),
-            false => self.peers.entry(node).or_default().push(Packet::Partition(to, message)),
+            false => self.peers.entry(node).or_default().push(Packet::Partition(to, message, None)),
         }
     }
 

@@ -197,15 +197,17 @@ impl Point {
     /// What was done once this packet is with the kernel.
     pub fn sent(packet: &Packet) -> Option<Point> {
         match packet {
-            Packet::Partition(_, ToPartition::Prepare(_)) => Some(Point::PrepareSent),
-            Packet::Partition(_, ToPartition::Decide(decide)) => {
+            Packet::Partition(_, ToPartition::Prepare(_), _) => Some(Point::PrepareSent),
+            Packet::Partition(_, ToPartition::Decide(decide), _) => {
                 let commits = decide.verdict == Verdict::Commit;
                 let point = if decide.deciding { Point::DecideSent } else { Point::OutcomeSent };
                 commits.then_some(point)
             }
-            Packet::Partition(_, ToPartition::Votes { .. }) => Some(Point::ExchangeSent),
-            Packet::Partition(_, ToPartition::Applied { .. }) => Some(Point::AppliedSent),
-            Packet::Partition(_, ToPartition::Poll { asker: Some(_), .. }) => Some(Point::PollSent),
+            Packet::Partition(_, ToPartition::Votes { .. }, _) => Some(Point::ExchangeSent),
+            Packet::Partition(_, ToPartition::Applied { .. }, _) => Some(Point::AppliedSent),
+            Packet::Partition(_, ToPartition::Poll { asker: Some(_), .. }, _) => {
+                Some(Point::PollSent)
+            }
             Packet::Ready => Some(Point::ReadySent),
             Packet::Coordinator(ToCoordinator::Voted { vote: Some(_), .. }) => {
                 Some(Point::VoteSent)

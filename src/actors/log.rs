@@ -20,6 +20,7 @@ use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult}
 use bytes::Bytes;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{Incarnation, LastSeen, NodeId, PartitionId};
+use quorate_cluster::watchdog::LARGE_WRITE_BYTES;
 use quorate_config::Durability;
 use quorate_consensus::{Fetch, Persist};
 use quorate_partition::record::must_sync;
@@ -267,7 +268,8 @@ impl Log {
     /// Tells what was counted.
     fn count(&self) {
         let usage = self.log.usage();
-        let LogCounts { segments, length, written, syncs, batches, bytes, copied } = &*self.counts;
+        let LogCounts { segments, length, written, syncs, batches, bytes, copied, .. } =
+            &*self.counts;
         segments.store(usage.segments as u64, Ordering::Relaxed);
         length.store(usage.bytes, Ordering::Relaxed);
         written.store(usage.written, Ordering::Relaxed);
@@ -281,6 +283,10 @@ impl Log {
     fn flush(&mut self) {
         if self.records.is_empty() && self.waiting.iter().all(Waiting::is_empty) {
             return;
+        }
+        let bytes = self.records.bytes() as u64;
+        if bytes >= LARGE_WRITE_BYTES {
+            self.counts.large_write.fetch_max(bytes, Ordering::Relaxed);
         }
         if let Err(error) = self.log.write(&self.records).and_then(|()| self.note_segment()) {
             return (self.stop)(&error.to_string());

@@ -48,6 +48,8 @@ pub enum Arbiters {
         archive: ArbiterHandle,
         /// For the Runner.
         runner: ArbiterHandle,
+        /// For the watchdog and the sockets of the control connections.
+        control: ArbiterHandle,
     },
 }
 
@@ -83,6 +85,14 @@ impl Arbiters {
         match self {
             Arbiters::Here => actix_rt::Arbiter::current(),
             Arbiters::On { archive, .. } => archive.clone(),
+        }
+    }
+
+    /// Returns the control thread.
+    fn control(&self) -> ArbiterHandle {
+        match self {
+            Arbiters::Here => actix_rt::Arbiter::current(),
+            Arbiters::On { control, .. } => control.clone(),
         }
     }
 

@@ -5,9 +5,11 @@
 //! the smaller id has dialled: what one turn of the mailbox brought, requests, answers and messages
 //! of groups alike, leaves in one write, and the other node wakes up once for it. Snapshots, pings and
 //! pongs go over the other stream: nothing waits behind the pieces of a snapshot, and a ping waits
-//! behind no batch. When either stream breaks, both are dropped with all that was queued: what a new
+//! behind no batch. The control thread serves that stream's socket (`control.rs`).
+//! When either stream breaks, both are dropped with all that was queued: what a new
 //! link carries was said after the old one broke, and nothing said before is repeated.
 
+mod control;
 mod handshake;
 mod inbound;
 mod requests;
@@ -20,7 +22,6 @@ use crate::actors::coordinator;
 use crate::actors::dispatch::Dispatch;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::log::{self as disk, Log};
-use crate::actors::pulse::{self, Line};
 use crate::actors::users;
 use crate::net::credentials::LatestCredentials;
 use crate::net::frame::{Incoming, Outgoing};
@@ -31,7 +32,7 @@ use quorate_base::ids::{Elapsed, Incarnation, LastSeen, NodeId, Now, PartitionId
 use quorate_batch::Batch;
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::link::{self, DialFailure, Link, LinkEffect, StreamId, Word};
-use quorate_store::pulse::copied;
+use quorate_txn::protocol::ToPartition;
 use quorate_wire::{Packet, Relayed};
 use requests::fail;
 use smallvec::SmallVec;
@@ -39,9 +40,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use stream::{CLOSED_THERE, Stream, read};
-use tokio::sync::oneshot;
+use stream::{CLOSED_THERE, Line, Stream, read};
+use tokio::sync::{oneshot, watch};
 
+pub use control::ControlThread;
 pub use handshake::accept;
 pub use requests::Answered;
 
@@ -59,9 +61,9 @@ pub struct Address {
 /// The actor.
 #[derive(Debug)]
 pub struct Peer {
-    node: NodeId,
     other: NodeId,
     address: Address,
+    control: ControlThread,
     link: Link,
     /// What the link wants done.
     effects: Vec<LinkEffect>,
@@ -78,7 +80,8 @@ pub struct Peer {
     /// Those of the link, and those that may become part of it.
     streams: SmallVec<[Stream; 2]>,
     next_stream: StreamId,
-    next_request: u64,
+    /// The end of the serving lease, for the other node's requests that wait on this node.
+    lease: watch::Sender<Now>,
     /// Asked over the link that stands.
     pending: BTreeMap<u64, (Batch, Answer)>,
     /// Asked over links that are lost: the node may still execute it.
@@ -151,20 +154,20 @@ struct Closed {
 struct Flush;
 
 impl Peer {
-    /// The Peer of node `other` on `node`, over this link.
+    /// The Peer of node `other`, over this link.
     pub fn new(
-        node: NodeId,
         other: NodeId,
         address: Address,
+        control: ControlThread,
         link: Link,
         queue_max: usize,
         clock: fn() -> Now,
         failpoint: Failpoint,
     ) -> Peer {
         Peer {
-            node,
             other,
             address,
+            control,
             link,
             effects: Vec::new(),
             clock,
@@ -175,7 +178,7 @@ impl Peer {
             nodes: Vec::new(),
             streams: SmallVec::new(),
             next_stream: 0,
-            next_request: 0,
+            lease: watch::Sender::default(),
             pending: BTreeMap::new(),
             adrift: Vec::new(),
             dispatch: Dispatch::default(),
@@ -204,7 +207,7 @@ impl Peer {
             let now = peer.now_ms();
             match result {
                 Ok((stream, hello, rest)) => {
-                    let id = peer.open(stream, rest, ctx);
+                    let id = peer.open(stream, rest, peer.link.dials_data(), ctx);
                     peer.link.answered(id, hello, now, &mut peer.effects);
                 }
                 Err(failure) => {
@@ -223,22 +226,28 @@ impl Peer {
         &mut self,
         stream: quorate_transport::stream::Stream,
         rest: Vec<u8>,
+        is_data: bool,
         ctx: &mut Context<Self>,
     ) -> StreamId {
         self.next_stream += 1;
         let id = self.next_stream;
-        let (reader, writer) = stream.split();
         let (open, opened) = oneshot::channel();
-        actix_rt::spawn(read(reader, rest, id, opened, ctx.address()));
+        let line = if is_data {
+            let (reader, writer) = stream.split();
+            let reader = actix_rt::spawn(read(reader, rest, id, opened, ctx.address()));
+            Line::Data { writer, reader }
+        } else {
+            self.control.serve(stream, rest, id, opened, ctx.address())
+        };
         self.streams.push(Stream {
             id,
-            line: Rc::new(Line::new(writer)),
+            line: Rc::new(line),
             open: Some(open),
             out: Vec::new(),
             written: 0,
             outgoing: Outgoing::default(),
             incoming: Incoming::default(),
-            blocked: false,
+            blocked: None,
         });
         id
     }
@@ -269,20 +278,33 @@ impl Peer {
                 let packet = match word {
                     Word::Claim(nonce) => Packet::Claim(nonce),
                     Word::Yours(nonce, yours) => Packet::Yours(nonce, yours),
-                    Word::Ping { number, seen } => Packet::Ping { number, seen },
+                    Word::Ping { number, seen, abandoned } => {
+                        Packet::Ping { number, seen, abandoned }
+                    }
                     Word::Pong(number) => Packet::Pong(number),
                     Word::Busy => Packet::Busy,
+                    Word::Keepalive => Packet::Keepalive,
                 };
                 self.queue_on(stream, &packet, ctx);
             }
-            LinkEffect::Close(stream) => self.streams.retain(|one| one.id != stream),
+            LinkEffect::Close(stream) => {
+                // A stalled socket never becomes writable, and the wait would keep it open.
+                if let Some(wait) = self.stream_mut(stream).and_then(|one| one.blocked) {
+                    ctx.cancel_future(wait);
+                }
+                self.streams.retain(|one| one.id != stream);
+            }
             LinkEffect::Up(hello) => {
+                self.renew_lease();
                 for stream in &mut self.streams {
                     let of_link = [self.link.dialled_stream(), self.link.accepted_stream()];
                     if of_link.contains(&Some(stream.id))
                         && let Some(open) = stream.open.take()
                     {
-                        pulse::add(&stream.line);
+                        if let Line::Control { .. } = *stream.line {
+                            // The handshake must precede the first `Busy`. This write cannot fail.
+                            let _ = stream.write();
+                        }
                         // A reader that has ended says so itself.
                         let _ = open.send(());
                     }
@@ -310,8 +332,10 @@ impl Peer {
                     book.tell_busy(other);
                 }
             }
+            LinkEffect::Revoke => self.revoke_lease(),
             LinkEffect::Down(why) => {
                 log::warn!(target: "peer", "lost node {other}: {why}");
+                self.revoke_lease();
                 self.adrift.extend(std::mem::take(&mut self.pending).into_values());
                 self.give_up();
                 self.tell_down(None, false);
@@ -376,10 +400,9 @@ impl Peer {
         if !self.link.is_up() {
             return true;
         }
-        let aside = matches!(packet, Packet::Transfer(_));
-        let stream = match (self.node < self.other) != aside {
-            true => self.link.dialled_stream(),
-            false => self.link.accepted_stream(),
+        let stream = match packet {
+            Packet::Transfer(_) => self.link.control_stream(),
+            _ => self.link.data_stream(),
         };
         stream.is_none_or(|stream| self.queue_on(stream, packet, ctx))
     }
@@ -394,8 +417,6 @@ impl Peer {
             log::error!(target: "peer", "cannot tell node {}: {error}", self.other);
             return false;
         }
-        let queued = stream.out.len() - stream.written + stream.outgoing.waiting();
-        copied(queued.saturating_sub(waiting));
         self.failpoint.mark(|| Point::sent(packet));
         if waiting > self.queue_max {
             let (id, max) = (stream.id, self.queue_max);
@@ -422,13 +443,10 @@ impl Peer {
 
     fn flush(&mut self, ctx: &mut Context<Self>) {
         let (mut full, mut ended) = (SmallVec::<[_; 2]>::new(), SmallVec::<[_; 2]>::new());
-        for stream in self.streams.iter_mut().filter(|stream| !stream.blocked) {
+        for stream in self.streams.iter_mut().filter(|stream| stream.blocked.is_none()) {
             match stream.write() {
                 Ok(true) => {}
-                Ok(false) => {
-                    stream.blocked = true;
-                    full.push((stream.id, stream.line.clone()));
-                }
+                Ok(false) => full.push((stream.id, stream.line.clone())),
                 Err(error) => ended.push((stream.id, error.to_string())),
             }
         }
@@ -439,10 +457,13 @@ impl Peer {
                 line.writable().await
             };
             let writable = writable.into_actor(self);
-            ctx.spawn(writable.map(move |result, peer, ctx| match result {
+            let wait = ctx.spawn(writable.map(move |result, peer, ctx| match result {
                 Ok(()) => peer.unblock(id, ctx),
                 Err(error) => peer.close(id, &error.to_string(), ctx),
             }));
+            if let Some(stream) = self.stream_mut(id) {
+                stream.blocked = Some(wait);
+            }
         }
         for (id, why) in ended {
             self.close(id, &why, ctx);
@@ -451,8 +472,8 @@ impl Peer {
     }
 
     fn unblock(&mut self, id: u64, ctx: &mut Context<Self>) {
-        for stream in &mut self.streams {
-            stream.blocked &= stream.id != id;
+        if let Some(stream) = self.stream_mut(id) {
+            stream.blocked = None;
         }
         self.flush(ctx);
     }
@@ -474,7 +495,7 @@ impl Handler<Wire> for Peer {
     type Result = ();
 
     fn handle(&mut self, wire: Wire, ctx: &mut Context<Self>) {
-        self.nodes = wire.0.peers.keys().copied().chain([self.node]).collect();
+        self.nodes = wire.0.peers.keys().copied().chain([wire.0.node]).collect();
         self.nodes.sort_unstable();
         (self.book, self.log) = (Some(wire.0), wire.1);
         self.link.begin(&mut self.effects);
@@ -511,9 +532,12 @@ impl Handler<Convey> for Peer {
 impl Handler<ConveyAll> for Peer {
     type Result = ();
 
-    fn handle(&mut self, ConveyAll(packets): ConveyAll, ctx: &mut Context<Self>) {
+    fn handle(&mut self, ConveyAll(mut packets): ConveyAll, ctx: &mut Context<Self>) {
         let is_away = !self.link.is_up() || self.link.is_suspected();
-        for packet in &packets {
+        for packet in &mut packets {
+            if let Packet::Partition(to, ToPartition::Prepare(_), proof) = packet {
+                *proof = self.prove_fresh(*to);
+            }
             if is_away {
                 self.relay(packet);
             }

@@ -16,9 +16,6 @@ LOGIN = ["--user", "admin", "--password-file", "admin.pass"]
 
 def test_long_values_and_messages_arrive_whole_at_a_client_that_reads_late(protected, protocol):
     cluster = protected("")
-    # This test checks TLS framing and must see no failover. On an overloaded machine, a 3 MB value
-    # can delay a node's heartbeats for longer than the default election timeout of 600 ms.
-    cluster.head = cluster.head.replace("replication: {", "replication: { election_timeout: 10s,")
     cluster.configure(ADMIN + TLS)
     cluster.start_all()
     writer, reader = cluster.admin(1, protocol=protocol), cluster.admin(2, protocol=protocol)

@@ -114,7 +114,7 @@ fn a_long_command_is_waited_for() {
             })
             .into();
         // Once alone, and once to know how long it takes here: it is to be long.
-        let mut sources = 100;
+        let mut sources = 12;
         let took = loop {
             let begun = Instant::now();
             let united = format!("ZUNIONSTORE {{Z}}d {sources}{}", " {Z}".repeat(sources));

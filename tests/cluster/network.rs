@@ -3,7 +3,8 @@
 //! Each node binds to an address of its own ([`home`]); at the address that the cluster's file
 //! names this process listens and passes bytes on. Who dials a peer port is read off its
 //! introduction, so any pair can be cut, in either direction: bytes wait then, as in a network that
-//! loses packets, and arrive late when the cut is healed, unless the connection is reset.
+//! loses packets, and arrive late when the cut is healed, unless the connection is reset. A single
+//! connection can be stalled in the same way, while new connections work.
 
 use super::Ports;
 use super::tunnel::Tunnel;
@@ -32,10 +33,32 @@ pub struct Network {
     wires: Arc<Wires>,
 }
 
+/// One of the two connections between two nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Connection {
+    /// Dialled by the node with the smaller id.
+    Data,
+    /// Dialled by the other node.
+    Control,
+}
+
+/// One direction of one connection.
+#[derive(Clone, Copy)]
+struct Direction {
+    from: u16,
+    to: u16,
+    connection: Connection,
+    /// The connection's number, in the order of creation.
+    serial: u64,
+}
+
 struct Wires {
     nodes: usize,
     /// By sender and receiver.
     cut: Vec<AtomicBool>,
+    /// By sender, receiver and [`Connection`]: connections with a smaller serial number are stalled.
+    stalled: Vec<[AtomicU64; 2]>,
+    next_serial: AtomicU64,
     /// Connections made in an earlier era are reset.
     era: AtomicU64,
     /// Of a hundred packets between nodes, how many are lost.
@@ -50,9 +73,10 @@ impl Network {
     pub fn between(ports: &[Ports], tunnel: Option<Tunnel>) -> Network {
         let nodes = ports.len() + 1;
         let cut = (0..nodes * nodes).map(|_| AtomicBool::new(false)).collect();
-        let [era, loss] = [0, 0].map(AtomicU64::new);
-        let wires =
-            Arc::new(Wires { nodes, cut, era, loss, ended: AtomicBool::new(false), tunnel });
+        let stalled = (0..nodes * nodes).map(|_| Default::default()).collect();
+        let [next_serial, era, loss] = [0; 3].map(AtomicU64::new);
+        let ended = AtomicBool::new(false);
+        let wires = Arc::new(Wires { nodes, cut, stalled, next_serial, era, loss, ended, tunnel });
         for (id, ports) in (1..).zip(ports) {
             for (port, of_peers) in [(ports.peer, true), (ports.client, false), (ports.http, false)]
             {
@@ -70,6 +94,13 @@ impl Network {
         self.wires.way(from, to).store(is_cut, Ordering::SeqCst);
     }
 
+    /// Holds back one direction of the current connection between two nodes, or delivers the held
+    /// bytes. A connection that replaces the stalled one is not affected.
+    pub fn stall(&self, from: u16, to: u16, connection: Connection, is_stalled: bool) {
+        let bound = if is_stalled { self.wires.next_serial.load(Ordering::SeqCst) } else { 0 };
+        self.wires.stall_bound(from, to, connection).store(bound, Ordering::SeqCst);
+    }
+
     /// Cuts a node off from all others, both ways.
     pub fn isolate(&self, id: u16) {
         for other in 1..self.wires.nodes as u16 {
@@ -78,8 +109,9 @@ impl Network {
         }
     }
 
-    /// Heals every cut; what waited arrives now.
+    /// Heals every cut and stall; what waited arrives now.
     pub fn heal(&self) {
+        self.wires.stalled.iter().flatten().for_each(|bound| bound.store(0, Ordering::SeqCst));
         self.wires.cut.iter().for_each(|cut| cut.store(false, Ordering::SeqCst));
     }
 
@@ -104,6 +136,16 @@ impl Drop for Network {
 impl Wires {
     fn way(&self, from: u16, to: u16) -> &AtomicBool {
         &self.cut[usize::from(from) * self.nodes + usize::from(to)]
+    }
+
+    fn stall_bound(&self, from: u16, to: u16, connection: Connection) -> &AtomicU64 {
+        &self.stalled[usize::from(from) * self.nodes + usize::from(to)][connection as usize]
+    }
+
+    /// Returns whether a cut or a stall holds back the bytes of this direction.
+    fn is_held(&self, Direction { from, to, connection, serial }: Direction) -> bool {
+        self.is_cut(from, to)
+            || serial < self.stall_bound(from, to, connection).load(Ordering::SeqCst)
     }
 
     fn listen(self: &Arc<Wires>, listener: &TcpListener, id: u16, port: u16, of_peers: bool) {
@@ -160,8 +202,12 @@ impl Wires {
             return;
         };
         let wires = self.clone();
-        std::thread::spawn(move || wires.carry(answers, back, (id, from), era));
-        self.carry(caller, callee, (from, id), era);
+        let connection = if from < id { Connection::Data } else { Connection::Control };
+        let serial = self.next_serial.fetch_add(1, Ordering::SeqCst);
+        let forward = Direction { from, to: id, connection, serial };
+        let backward = Direction { from: id, to: from, ..forward };
+        std::thread::spawn(move || wires.carry(answers, back, backward, era));
+        self.carry(caller, callee, forward, era);
     }
 
     /// Reads the introduction of whoever dials.
@@ -210,16 +256,16 @@ impl Wires {
     }
 
     /// Passes bytes on in one direction until either side ends.
-    fn carry(&self, mut from: TcpStream, mut to: TcpStream, way: (u16, u16), era: u64) {
-        let of_nodes = way.0 != 0 && way.1 != 0;
+    fn carry(&self, mut from: TcpStream, mut to: TcpStream, way: Direction, era: u64) {
+        let of_nodes = way.from != 0 && way.to != 0;
         let is_over = || match of_nodes {
             true => self.is_over(era),
             false => self.ended.load(Ordering::SeqCst),
         };
         let mut piece = vec![0; 64 << 10];
-        let mut chance = u64::from(way.0) << 32 | u64::from(way.1) << 16 | 1;
+        let mut chance = u64::from(way.from) << 32 | u64::from(way.to) << 16 | 1;
         while !is_over() {
-            if self.is_cut(way.0, way.1) {
+            if self.is_held(way) {
                 std::thread::sleep(LOOK);
                 continue;
             }
@@ -230,7 +276,7 @@ impl Wires {
                         std::thread::sleep(self.until_it_arrives(&mut chance));
                     }
                     // What was read just before the cut waits like the rest.
-                    while self.is_cut(way.0, way.1) && !is_over() {
+                    while self.is_held(way) && !is_over() {
                         std::thread::sleep(LOOK);
                     }
                     if is_over() || to.write_all(&piece[..read]).is_err() {

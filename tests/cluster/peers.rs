@@ -132,7 +132,7 @@ fn forgeries(known: &Hello, claimed: NodeId) -> Vec<Vec<u8>> {
         Packet::Verified(vec![PartitionId(u16::MAX)]),
         Packet::Claim(known.nonce),
         Packet::Yours(known.nonce, true),
-        Packet::Ping { number: u64::MAX, seen: u64::MAX },
+        Packet::Ping { number: u64::MAX, seen: u64::MAX, abandoned: u64::MAX },
         Packet::Pong(u64::MAX),
         Packet::Ready,
         Packet::Refused,
@@ -246,7 +246,7 @@ fn a_node_that_does_not_read_is_cut_off_and_memory_stays_bounded() {
     assert_eq!(cluster.connect(1).say(&format!("SET {key} 1")), "OK");
     let before = cluster.process(1).memory();
     cluster.pause(2);
-    // Well before three seconds of silence are over.
+    // Well before the link is closed for silence.
     let value = "v".repeat(VALUE);
     let request = format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${VALUE}\r\n{value}\r\n", key.len());
     let mut streams: Vec<TcpStream> = (0..AT_ONCE).map(|_| dial(port)).collect();

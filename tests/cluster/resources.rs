@@ -54,7 +54,7 @@ fn clients_take_no_descriptor_that_the_node_needs() {
     const FILES: u64 = 256;
     let mut cluster = Cluster::new(3);
     cluster.spawn_by(1, |command| {
-        let limit = libc::rlimit { rlim_cur: FILES / 2, rlim_max: FILES };
+        let limit = libc::rlimit { rlim_cur: FILES / 4, rlim_max: FILES };
         // SAFETY: between fork and exec there is only a system call.
         unsafe {
             command.pre_exec(move || {
@@ -72,7 +72,7 @@ fn clients_take_no_descriptor_that_the_node_needs() {
         told.split('"').nth(3).and_then(|number| number.parse().ok()).expect("a number")
     };
     // The soft limit was raised, and it is not all for clients.
-    assert!((FILES as usize / 2..FILES as usize).contains(&most), "{most} clients");
+    assert!((FILES as usize / 4..FILES as usize).contains(&most), "{most} clients");
     cluster.wait_log(1, &["limits.connections is 10000", &format!("room for {most} clients")]);
     assert!(client.say("INFO clients").contains(&format!("maxclients:{most}")));
     let refused = client.say("CONFIG SET maxclients 5000");

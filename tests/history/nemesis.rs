@@ -1,5 +1,5 @@
-//! A nemesis kills, pauses and cuts off nodes by a seeded schedule while clients go on, and the
-//! checkers judge what the clients saw.
+//! A nemesis kills, pauses and cuts off nodes and stalls single connections, two faults at a time, by a
+//! seeded schedule while clients go on. The checkers judge what the clients saw.
 //!
 //! `QUORATE_FAULT_SECONDS` says how long each test does so, `QUORATE_FAULT_SEED` where its dice
 //! begin. The schedule is printed; it is the same for the same seed, what meets it is not.
@@ -8,6 +8,7 @@
 use crate::appends::judged;
 use crate::checker::assert_linearizable;
 use crate::dice::Dice;
+use crate::harness::network::Connection;
 use crate::harness::{
     Client, Cluster, PATIENCE, Protocol, REPLICATED, StopAtEnd, eventually, http,
 };
@@ -26,7 +27,89 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name}={text}")))
 }
 
-/// The faults of a test, one after the other.
+/// A fault that lasts until it is ended.
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Kill(u16),
+    KillAll,
+    Pause(u16),
+    /// Cuts a node off. With `reset`, the held bytes are lost.
+    Isolate {
+        node: u16,
+        reset: bool,
+    },
+    /// Cuts one direction between two nodes.
+    Cut {
+        from: u16,
+        to: u16,
+    },
+    /// Stalls one connection, in one direction or in both.
+    Stall {
+        from: u16,
+        to: u16,
+        connection: Connection,
+        both_ways: bool,
+    },
+}
+
+impl Fault {
+    fn draw(dice: &mut Dice) -> Fault {
+        let from = 1 + dice.below(3) as u16;
+        let to = (from + dice.below(2) as u16) % 3 + 1;
+        match dice.below(12) {
+            0..3 => Fault::Kill(from),
+            3 => Fault::KillAll,
+            4 | 5 => Fault::Pause(from),
+            6 => Fault::Isolate { node: from, reset: dice.one_in(2) },
+            7 => Fault::Cut { from, to },
+            _ => {
+                let connection =
+                    if dice.one_in(3) { Connection::Control } else { Connection::Data };
+                Fault::Stall { from, to, connection, both_ways: dice.one_in(2) }
+            }
+        }
+    }
+
+    /// Returns whether the fault kills or pauses a node's process.
+    fn stops(self, node: u16) -> bool {
+        matches!(self, Fault::Kill(id) | Fault::Pause(id) if id == node)
+            || matches!(self, Fault::KillAll)
+    }
+
+    /// Begins the fault if `is_on`, and ends it otherwise.
+    fn set(self, cluster: &mut Cluster, is_on: bool) {
+        match self {
+            Fault::Kill(id) if is_on => cluster.kill(id),
+            Fault::Kill(id) => cluster.spawn(id),
+            Fault::KillAll if is_on => {
+                cluster.ids().for_each(|id| cluster.process(id).signal("KILL"));
+                cluster.ids().for_each(|id| cluster.kill(id));
+                cluster.ids().for_each(|id| cluster.spawn(id));
+            }
+            Fault::KillAll => {}
+            Fault::Pause(id) if is_on => cluster.pause(id),
+            Fault::Pause(id) => cluster.resume(id),
+            Fault::Isolate { node, reset } => {
+                if reset && !is_on {
+                    cluster.network().reset();
+                }
+                for other in cluster.ids() {
+                    cluster.network().cut(node, other, is_on);
+                    cluster.network().cut(other, node, is_on);
+                }
+            }
+            Fault::Cut { from, to } => cluster.network().cut(from, to, is_on),
+            Fault::Stall { from, to, connection, both_ways } => {
+                cluster.network().stall(from, to, connection, is_on);
+                if both_ways {
+                    cluster.network().stall(to, from, connection, is_on);
+                }
+            }
+        }
+    }
+}
+
+/// The faults of a test, in overlapping pairs.
 pub struct Nemesis {
     dice: Dice,
     begun: Instant,
@@ -55,51 +138,27 @@ impl Nemesis {
         println!("{:>7.3} s: {what}", self.begun.elapsed().as_secs_f64());
     }
 
-    /// One fault, and its end.
+    /// Begins two faults one after the other, and ends them in either order.
     pub fn strike(&mut self, cluster: &mut Cluster) {
-        let id = 1 + self.dice.below(3) as u16;
-        let other = id % 3 + 1;
-        match self.dice.below(8) {
-            0..3 => {
-                let rest = self.rest(2_000);
-                self.tell(&format!("kill node {id}, start it after {rest:?}"));
-                cluster.kill(id);
-                std::thread::sleep(rest);
-                cluster.spawn(id);
+        let [first, second] = loop {
+            let pair = [(); 2].map(|()| Fault::draw(&mut self.dice));
+            if !cluster.ids().any(|id| pair.iter().all(|fault| fault.stops(id))) {
+                break pair;
             }
-            3 | 4 => {
-                let rest = self.rest(4_500);
-                self.tell(&format!("pause node {id} for {rest:?}"));
-                cluster.pause(id);
-                std::thread::sleep(rest);
-                cluster.resume(id);
-            }
-            5 => {
-                let (rest, reset) = (self.rest(4_500), self.dice.one_in(2));
-                self.tell(&format!("cut node {id} off for {rest:?}, reset: {reset}"));
-                cluster.network().isolate(id);
-                std::thread::sleep(rest);
-                if reset {
-                    cluster.network().reset();
-                }
-                cluster.network().heal();
-            }
-            6 => {
-                let rest = self.rest(4_500);
-                self.tell(&format!("node {other} hears nothing of node {id} for {rest:?}"));
-                cluster.network().cut(id, other, true);
-                std::thread::sleep(rest);
-                cluster.network().heal();
-            }
-            _ => {
-                self.tell("kill all nodes at once and start them");
-                cluster.ids().for_each(|id| cluster.process(id).signal("KILL"));
-                cluster.ids().for_each(|id| cluster.kill(id));
-                cluster.ids().for_each(|id| cluster.spawn(id));
-            }
+        };
+        let [early, late] = if self.dice.one_in(2) { [first, second] } else { [second, first] };
+        // The fault, whether it begins, and the longest time until the next step in ms.
+        let steps = [
+            (first, true, 800),
+            (second, true, 3_500),
+            (early, false, 1_200),
+            (late, false, 1_500),
+        ];
+        for (fault, is_on, most) in steps {
+            self.tell(&format!("{} {fault:?}", if is_on { "begin" } else { "end" }));
+            fault.set(cluster, is_on);
+            std::thread::sleep(self.rest(most));
         }
-        let calm = self.rest(1_500);
-        std::thread::sleep(calm);
     }
 
     /// Everybody is back.

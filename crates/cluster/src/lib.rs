@@ -4,7 +4,8 @@
 //! leads it. [`barrier`] decides when all nodes are there and the
 //! cluster is formed, [`link`] whether another node can be reached and until when what it asks is
 //! served, [`suspects`] what becomes of replicas that may have lost what they acknowledged.
-//! [`challenge`] keeps out a node that does not know the cluster's secret.
+//! [`challenge`] keeps out a node that does not know the cluster's secret. [`watchdog`] distinguishes a
+//! busy node from a hung one.
 
 #![forbid(unsafe_code)]
 
@@ -14,3 +15,4 @@ pub mod link;
 pub mod slots;
 pub mod suspects;
 pub mod topology;
+pub mod watchdog;

@@ -29,14 +29,19 @@
 //! other node, and an attempt costs it little. Who dials this node is asked at its own address at once,
 //! whatever is left of a pause.
 //!
+//! **Two connections.** The stream that the node with the smaller id dialled is the *data connection*.
+//! The other stream is the *control connection*, which carries pings, pongs and snapshots. Either
+//! connection can stall alone, in either direction, so each ping is accompanied by a keepalive on the
+//! data connection.
+//!
 //! **Suspected and lost.** Pings go out regularly, and a pong shows that both directions work. A node
 //! without a pong for an election timeout is *suspected*: requests take another way, its locks are
-//! given up, but the streams stay. A node that says nothing for [`SILENCE_MS`], or whose stream ends,
-//! is *lost*: both streams are closed. Neither is evidence that its life has ended; only a refused
+//! given up, but the streams stay. If either connection delivers no packet for [`SILENCE_MS`], or ends,
+//! the node is *lost*: both streams are closed. Neither is evidence that its life has ended; only a refused
 //! connection or a newer life is.
 //!
-//! A node that works on one long command answers no ping, but says now and then that it is *busy*. It is
-//! waited for, as clients of Redis wait, for [`BUSY_MS_MAX`] at most.
+//! A node that works on one long command answers no ping. Its [watchdog](crate::watchdog) sends
+//! [`Word::Busy`] on the control connection instead, and this node waits, as clients of Redis do.
 //!
 //! How long another node has been silent is counted while this process runs: a gap between two ticks
 //! counts for two ticks at most. After a gap of [`STOPPED_MS`] this process was itself stopped, or its
@@ -47,7 +52,11 @@
 //! **Serving lease.** A node executes what another one asks only while that one surely still waits
 //! for the answer. Pings say which pong came last, so the receiver knows a moment at which the sender
 //! had heard of it, and the sender gives nothing up before an election timeout after that moment. So
-//! what the sender has given up is not executed later, wherever its bytes have been meanwhile.
+//! the lease has expired by the time that the sender abandons a request.
+//!
+//! Later pings renew the lease, and they can overtake that request. So every request has an id
+//! ([`Link::next_request`]), and every ping names the last id that its sender may have abandoned. The
+//! receiver never executes a request up to that id ([`Link::is_revoked`]), however late it arrives.
 
 mod complaints;
 
@@ -63,15 +72,12 @@ pub const TICK_MS: u64 = 25;
 /// After so long a time between two ticks this process was stopped meanwhile, in ms.
 pub(crate) const STOPPED_MS: u64 = 8 * TICK_MS;
 
-/// A node that was silent for so long is lost, in ms.
-pub(crate) const SILENCE_MS: u64 = 3_000;
+/// A link is closed if one of its connections delivers no packet for this long, in ms. The node is then
+/// redialled within 3 s of the stall.
+pub(crate) const SILENCE_MS: u64 = 2_800;
 
 /// The longest time without a pong until a node is suspected, in ms, whatever the election timeout.
 pub(crate) const SUSPECT_MS_MAX: u64 = 2_000;
-
-/// A node that says that it is busy is waited for so long at most without a pong, in ms: work that never
-/// ends is none.
-pub(crate) const BUSY_MS_MAX: u64 = 60_000;
 
 /// Pings in the time after which a node is suspected.
 const PINGS: u64 = 4;
@@ -111,11 +117,15 @@ pub enum Word {
         number: u64,
         /// The last pong that came.
         seen: u64,
+        /// The id of the last request that the sender may have abandoned, or 0.
+        abandoned: u64,
     },
     /// The answer to the ping of this number.
     Pong(u64),
     /// Long work keeps me from answering. Said again and again as long as it does.
     Busy,
+    /// Traffic for the data connection, sent with each ping.
+    Keepalive,
 }
 
 /// What a link wants done.
@@ -140,6 +150,8 @@ pub enum LinkEffect {
     Trust,
     /// It is busy, and to be waited for.
     Busy,
+    /// The node may have abandoned the requests that are waiting here. None of them may be executed.
+    Revoke,
     /// The link is lost, for this reason; its streams are closed.
     Down(String),
     /// What the node was asked over links that are lost, and did not answer, will not be executed
@@ -248,14 +260,16 @@ pub struct Link {
     ticked_ms: Option<u64>,
     /// How long this process has run at the last tick, in ms: see [`Link::ran`].
     ran_ms: u64,
-    /// When anything came last, in ms that this process has run.
-    heard_ms: u64,
+    /// When the control connection last delivered a packet, in ms that this process has run.
+    control_heard_ms: u64,
+    /// When the data connection last delivered a packet, on the same clock.
+    data_heard_ms: u64,
+    /// The number of pings received since then.
+    pings_without_data: u64,
     /// When a pong came last, in ms that this process has run.
     ponged_ms: u64,
     /// The same of the link that was lost last, until what was asked over lost links is final.
     adrift_since_ms: Option<u64>,
-    /// When it said first that it is busy, since the last pong.
-    busy_since_ms: Option<u64>,
     /// The other node was given a fresh interval since the last pong, for this process was stopped.
     spared: bool,
     pings: u64,
@@ -266,6 +280,12 @@ pub struct Link {
     pongs: VecDeque<(u64, u64)>,
     /// The latest moment at or after which the other node is known to have heard of this one.
     heard_there_ms: Option<u64>,
+    /// The id of this node's last request.
+    requests: u64,
+    /// The id of the last request that this node may have abandoned.
+    abandoned: u64,
+    /// The id of the last request that the other node may have abandoned.
+    revoked: u64,
 }
 
 impl Link {
@@ -288,9 +308,10 @@ impl Link {
             complaints: Complaints::default(),
             ticked_ms: None,
             ran_ms: 0,
-            heard_ms: 0,
+            control_heard_ms: 0,
+            data_heard_ms: 0,
+            pings_without_data: 0,
             ponged_ms: 0,
-            busy_since_ms: None,
             adrift_since_ms: None,
             spared: false,
             pings: 0,
@@ -298,6 +319,9 @@ impl Link {
             seen: 0,
             pongs: VecDeque::new(),
             heard_there_ms: None,
+            requests: 0,
+            abandoned: 0,
+            revoked: 0,
         }
     }
 
@@ -364,12 +388,43 @@ impl Link {
         self.guest.as_ref().map(|one| one.stream)
     }
 
+    /// Returns whether this node dials the data connection. If not, it dials the control connection.
+    #[inline]
+    pub fn dials_data(&self) -> bool {
+        self.own.node < self.other
+    }
+
+    /// Returns the stream of the data connection.
+    #[inline]
+    pub fn data_stream(&self) -> Option<StreamId> {
+        if self.dials_data() { self.dialled_stream() } else { self.accepted_stream() }
+    }
+
+    /// Returns the stream of the control connection.
+    #[inline]
+    pub fn control_stream(&self) -> Option<StreamId> {
+        if self.dials_data() { self.accepted_stream() } else { self.dialled_stream() }
+    }
+
+    /// Returns the id for a request that this node is about to send.
+    #[inline]
+    pub fn next_request(&mut self) -> u64 {
+        self.requests += 1;
+        self.requests
+    }
+
+    /// Returns whether the other node may have abandoned its request with this id.
+    #[inline]
+    pub fn is_revoked(&self, request: u64) -> bool {
+        request <= self.revoked
+    }
+
     /// The life of the node at the other end, while the link stands.
     pub fn life(&self) -> Option<Incarnation> {
         self.guest.as_ref().filter(|_| self.up).map(|guest| guest.hello.life)
     }
 
-    /// Until when what the other node asks may be executed, in ms.
+    /// Returns the end of the serving lease, in ms. The lease does not cover revoked requests.
     #[inline]
     pub fn serves_until(&self) -> u64 {
         // An eighth for clocks that run at different rates.
@@ -453,7 +508,6 @@ impl Link {
             return self.retry(now_ms, effects);
         }
         self.backoff_ms = BACKOFF_MS_MIN;
-        self.heard(now_ms);
         for one in self.guest.iter_mut().chain(&mut self.held) {
             one.claimed_ms.get_or_insert(now_ms);
             effects.push(LinkEffect::Say(stream, Word::Claim(one.hello.nonce)));
@@ -583,9 +637,14 @@ impl Link {
                     self.disprove(nonce, now_ms, effects);
                 }
             }
-            Word::Ping { number, seen } => {
+            Word::Ping { number, seen, abandoned } => {
                 if !self.up {
                     return false;
+                }
+                self.pings_without_data += 1;
+                if abandoned > self.revoked {
+                    self.revoked = abandoned;
+                    effects.push(LinkEffect::Revoke);
                 }
                 while let Some(&(pong, said_ms)) = self.pongs.front()
                     && pong <= seen
@@ -604,8 +663,10 @@ impl Link {
                 }
                 self.seen = self.seen.max(number);
                 self.ponged_ms = self.ran(now_ms);
-                (self.spared, self.busy_since_ms) = (false, None);
+                self.spared = false;
                 if std::mem::take(&mut self.suspected) {
+                    // The next ping renews the lease, which must not cover any earlier request.
+                    self.abandoned = self.requests;
                     effects.push(LinkEffect::Trust);
                 }
             }
@@ -613,14 +674,13 @@ impl Link {
                 if !self.up {
                     return false;
                 }
-                let ran_ms = self.ran(now_ms);
-                let since_ms = *self.busy_since_ms.get_or_insert(ran_ms);
                 // One that is suspected has been given up: only a pong makes that good.
-                if !self.suspected && ran_ms.saturating_sub(since_ms) < BUSY_MS_MAX {
-                    self.ponged_ms = ran_ms;
+                if !self.suspected {
+                    self.ponged_ms = self.ran(now_ms);
                     effects.push(LinkEffect::Busy);
                 }
             }
+            Word::Keepalive => return self.up,
         }
         true
     }
@@ -680,8 +740,9 @@ impl Link {
         self.life = Some((hello.life, false));
         self.closed_there = false;
         let ran_ms = self.ran(now_ms);
-        (self.heard_ms, self.ponged_ms, self.spared) = (ran_ms, ran_ms, false);
-        self.busy_since_ms = None;
+        (self.control_heard_ms, self.data_heard_ms, self.pings_without_data) = (ran_ms, ran_ms, 0);
+        (self.ponged_ms, self.spared) = (ran_ms, false);
+        (self.abandoned, self.revoked) = (0, 0);
         (self.pinged_ms, self.pings, self.seen) = (now_ms, 0, 0);
         self.pongs.clear();
         self.heard_there_ms = claimed_ms;
@@ -711,10 +772,27 @@ impl Link {
         }
     }
 
-    /// Anything came on a stream of the link.
+    /// Records that a stream has delivered a packet.
     #[inline]
-    pub fn heard(&mut self, now_ms: u64) {
-        self.heard_ms = self.ran(now_ms);
+    pub fn heard(&mut self, stream: StreamId, now_ms: u64) {
+        if self.data_stream() == Some(stream) {
+            (self.data_heard_ms, self.pings_without_data) = (self.ran(now_ms), 0);
+        } else if self.control_stream() == Some(stream) {
+            self.control_heard_ms = self.ran(now_ms);
+        }
+    }
+
+    /// Returns the reason to close the link, if a connection has been silent for too long.
+    fn silence(&self) -> Option<String> {
+        let is_silent = |heard_ms: u64| self.ran_ms.saturating_sub(heard_ms) >= SILENCE_MS;
+        let subject = match (is_silent(self.control_heard_ms), is_silent(self.data_heard_ms)) {
+            (true, true) => "",
+            (true, false) => "the control connection was ",
+            // A busy node sends neither pings nor keepalives. Pings prove that keepalives were sent.
+            (false, true) if self.pings_without_data >= PINGS => "the data connection was ",
+            (false, _) => return None,
+        };
+        Some(format!("{subject}silent for {SILENCE_MS} ms"))
     }
 
     /// How long this process has run: what it was stopped for does not count.
@@ -784,7 +862,8 @@ impl Link {
         let ticked_ms = self.ticked_ms.replace(now_ms).unwrap_or(now_ms);
         let was_stopped = now_ms.saturating_sub(ticked_ms) >= STOPPED_MS;
         if was_stopped && !std::mem::replace(&mut self.spared, true) {
-            (self.heard_ms, self.ponged_ms) = (self.ran_ms, self.ran_ms);
+            (self.control_heard_ms, self.data_heard_ms) = (self.ran_ms, self.ran_ms);
+            self.ponged_ms = self.ran_ms;
         }
         self.tick_dialling(now_ms, effects);
         while let Some(held) = self.held.front()
@@ -803,24 +882,21 @@ impl Link {
         if !self.up {
             return self.drop_lone(now_ms, effects);
         }
-        let quiet_ms = self.ran_ms.saturating_sub(self.ponged_ms);
-        let silent_ms = self.ran_ms.saturating_sub(self.heard_ms);
-        if silent_ms > SILENCE_MS && quiet_ms > self.suspect_ms {
-            let why = format!("silent for {} s", SILENCE_MS / 1000);
+        if let Some(why) = self.silence() {
             return self.go_down(&why, now_ms, effects);
         }
+        let quiet_ms = self.ran_ms.saturating_sub(self.ponged_ms);
         if quiet_ms >= self.suspect_ms && !std::mem::replace(&mut self.suspected, true) {
             effects.push(LinkEffect::Suspect);
         }
         if now_ms.saturating_sub(self.pinged_ms) >= self.suspect_ms / PINGS {
             self.pinged_ms = now_ms;
             self.pings += 1;
-            let ping = Word::Ping { number: self.pings, seen: self.seen };
-            let stream = match self.own.node > self.other {
-                true => self.dialled_stream(),
-                false => self.accepted_stream(),
-            };
-            effects.extend(stream.map(|stream| LinkEffect::Say(stream, ping)));
+            let ping =
+                Word::Ping { number: self.pings, seen: self.seen, abandoned: self.abandoned };
+            effects.extend(self.control_stream().map(|stream| LinkEffect::Say(stream, ping)));
+            effects
+                .extend(self.data_stream().map(|stream| LinkEffect::Say(stream, Word::Keepalive)));
         }
     }
 }

@@ -15,7 +15,6 @@ use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::machine::Machine;
 use quorate_batch::{Args, Batch, Op, OpCode, OpHead};
 use quorate_store::key_state::{HeldValue, KeyState};
-use quorate_store::pulse;
 use quorate_store::tables::Access;
 use quorate_store::value::{Encoding, ValueBuf};
 
@@ -115,7 +114,6 @@ fn reach(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex, &[
 /// Its reply is empty: the script has given one.
 fn apply(call: &mut Call<'_>) {
     let Some((stamp, code, args)) = read(call.args) else { return };
-    pulse::step();
     call.tables.begin(stamp, Access::Write);
     if code == STATE {
         return read_state(call.table, args).into_iter().for_each(|one| call.tables.install(one));

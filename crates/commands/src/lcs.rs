@@ -6,10 +6,6 @@ use super::spec::{
 };
 use super::{Call, NOT_AN_INTEGER, SYNTAX};
 use quorate_store::number::parse_int;
-use quorate_store::pulse;
-
-/// So many cells take some microseconds.
-const CELLS_A_STEP: usize = 4096;
 
 /// Entries that the table of lengths may have: 128 MiB, about a tenth of a second.
 const CELLS_MAX: usize = 32 << 20;
@@ -67,7 +63,6 @@ impl Lengths {
         let columns = b.len() + 1;
         let mut cells = vec![0; (a.len() + 1) * columns];
         for (i, byte) in a.iter().enumerate() {
-            (0..=b.len() / CELLS_A_STEP).for_each(|_| pulse::step());
             let (above, row) = cells[i * columns..].split_at_mut(columns);
             for (j, other) in b.iter().enumerate() {
                 row[j + 1] = if byte == other { above[j] + 1 } else { above[j + 1].max(row[j]) };

@@ -15,7 +15,6 @@ use quorate_batch::Args;
 use quorate_store::list::{ListEnd, ListRef};
 use quorate_store::number::parse_int;
 use quorate_store::packed::Element;
-use quorate_store::pulse;
 use quorate_store::tables::KeyRef;
 use std::ops::Range;
 
@@ -168,10 +167,7 @@ fn push(call: &mut Call<'_>, end: ListEnd, make: bool) -> Answer {
     let args = call.args;
     let length = call.tables.edit_list(call.key(), |list| {
         if make || !list.is_empty() {
-            args.iter().skip(1).for_each(|element| {
-                pulse::step();
-                list.push(end, element);
-            });
+            args.iter().skip(1).for_each(|element| list.push(end, element));
         }
         list.len()
     })?;

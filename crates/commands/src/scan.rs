@@ -20,7 +20,6 @@ use quorate_batch::{Args, Batch, OpCode, OpHead};
 use quorate_cluster::slots::Partitions;
 use quorate_store::glob;
 use quorate_store::number::parse_int;
-use quorate_store::pulse;
 use quorate_store::table::CURSOR_BITS;
 use quorate_store::tables::KeyHasher;
 
@@ -261,7 +260,6 @@ fn keys(call: &mut Call<'_>) {
     let mut element = Reply::new(&mut elements, false);
     loop {
         place = call.tables.scan(call.table, place, usize::MAX, &mut |item| {
-            pulse::step();
             if glob::matches(pattern, item.key(), false) {
                 element.bulk(item.key());
                 found += 1;

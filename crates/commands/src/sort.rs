@@ -17,7 +17,6 @@ use quorate_batch::refusal::Refusal;
 use quorate_store::hash::HashRef;
 use quorate_store::list::{ListEnd, ListRef};
 use quorate_store::number::parse_int;
-use quorate_store::pulse;
 use quorate_store::set::SetRef;
 use quorate_store::sorted_set::SortedSetRef;
 use quorate_store::tables::KeyRef;
@@ -261,14 +260,8 @@ fn sorted(
         return Err("ERR One or more scores can't be converted into double".into());
     }
     match options.descending {
-        true => sorted.sort_by(|one, other| {
-            pulse::step();
-            other.order(one)
-        }),
-        false => sorted.sort_by(|one, other| {
-            pulse::step();
-            one.order(other)
-        }),
+        true => sorted.sort_by(|one, other| other.order(one)),
+        false => sorted.sort_by(|one, other| one.order(other)),
     }
     Ok(sorted.drain(told).map(|sorted| sorted.element).collect())
 }

@@ -65,6 +65,13 @@ impl Group {
         }
     }
 
+    /// Restarts the timeout after which the disk counts as hung, because the disk is busy with a large
+    /// write.
+    pub fn disk_is_busy(&mut self) {
+        let now = self.ticks.count();
+        self.held.iter_mut().for_each(|held| held.since = now);
+    }
+
     /// Hands leadership over to a voter as soon as that has the whole log; says whether it was
     /// begun. Until then, or until an election timeout has passed, nothing is proposed and there is
     /// no lease; once the successor was told, there is none in this term any more.

@@ -33,6 +33,14 @@ impl Group {
         if message.msg_type == MessageType::MsgAppend && message.term >= receiver.term {
             self.check_history(&message)?;
         }
+        if message.msg_type == MessageType::MsgRequestPreVote
+            && message.from == self.raw.raft.leader_id
+            && message.term > receiver.term
+        {
+            // The leader has stepped down. If this replica kept following it, a busy node would
+            // postpone the election indefinitely (`node_is_busy`). The promise still binds.
+            self.raw.raft.leader_id = 0;
+        }
         match message.msg_type {
             // A vote that the leader asked for itself breaks no promise.
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote

@@ -1372,6 +1372,21 @@ fn a_busy_leader_is_waited_for() {
     }
 }
 
+#[test]
+fn a_busy_node_that_stepped_down_does_not_block_the_election() {
+    let mut cluster = Cluster::led(3);
+    cluster.run(200);
+    let term = cluster[1].term();
+    cluster[1].raw.raft.become_follower(term, 0);
+    cluster[1].settle();
+    let is_led = (0..50).any(|_| {
+        [2, 3].into_iter().for_each(|other| cluster[other].node_is_busy(NodeId(1)));
+        cluster.run(100);
+        [1, 2, 3].into_iter().any(|id| cluster[id].is_serving())
+    });
+    assert!(is_led);
+}
+
 /// Its followers work on what it has told them to apply.
 #[test]
 fn a_leader_waits_for_busy_followers() {

@@ -25,7 +25,6 @@ use quorate_consensus::Confirmation;
 use quorate_consensus::ReplicaId;
 use quorate_consensus::{Envelope, Fetch, Group, Output, Persist, Position, Role, TimeTold};
 use quorate_store::key_state::HeldValue;
-use quorate_store::pulse;
 use quorate_store::tables::KeyRef;
 use quorate_txn::protocol::Decide;
 use std::collections::VecDeque;
@@ -172,7 +171,9 @@ pub struct Journal {
     marks: Vec<OutcomeMark>,
     /// The beats that they have waited for.
     marks_beats: u8,
-    /// Commits of a sole participant on their way: how many mutations were proposed with each, and when.
+    /// Proposed writes that hold no locks and whose outcome may be reported as unknown. Each item has
+    /// the number of mutations proposed so far, and the time from which reads must wait for them.
+    /// Both values ascend.
     unlocked: VecDeque<(u64, u64)>,
     pub(super) flights: VecDeque<ProposedEntry>,
     proposed: u64,
@@ -344,7 +345,13 @@ impl Journal {
 
     /// What was proposed last commits a transaction that holds no locks.
     pub(super) fn note_unlocked(&mut self, mono: u64) {
-        self.unlocked.push_back((self.proposed, mono));
+        self.hold_reads_from(mono + STALLED_AFTER_MS);
+    }
+
+    /// Makes reads wait for all mutations proposed so far, if these are not applied by `deadline`.
+    pub(super) fn hold_reads_from(&mut self, deadline: u64) {
+        while self.unlocked.pop_back_if(|(_, later)| *later >= deadline).is_some() {}
+        self.unlocked.push_back((self.proposed, deadline));
     }
 
     /// Whether an operation may read what is applied: under a lease, and not behind what its own
@@ -353,7 +360,7 @@ impl Journal {
     #[inline]
     pub(crate) fn may_read(&mut self, now: Now, waiter: OpWaiter) -> bool {
         self.batch != Some(waiter.parked)
-            && self.unlocked.front().is_none_or(|(_, since)| now.mono < since + STALLED_AFTER_MS)
+            && self.unlocked.front().is_none_or(|(_, deadline)| now.mono < *deadline)
             && self.has_lease(now)
     }
 
@@ -395,7 +402,6 @@ impl Journal {
             self.marks_beats = 0;
         }
         let entry = self.writer.take_behind(&marks, stamp);
-        pulse::copied(entry.len());
         let completions = std::mem::take(&mut self.completions);
         self.batch = None;
         match self.leads.then(|| self.group.propose(entry)).flatten() {
@@ -559,9 +565,7 @@ impl<M: Machine> Partition<M> {
         }
         let mut answers = std::mem::take(&mut turn.answers);
         answers.waiting = turn.replies.bytes.len();
-        pulse::copied(entry.len());
         let applied = self.replica.apply_entry(entry, own.is_some(), &mut answers);
-        pulse::copied(entry.len());
         if let Err(damaged) = applied {
             return Err(format!("partition {}, entry {index}: {damaged}", self.id));
         }

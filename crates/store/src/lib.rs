@@ -21,7 +21,6 @@ pub mod news;
 pub mod number;
 pub mod packed;
 pub mod pages;
-pub mod pulse;
 pub mod set;
 mod shared;
 mod sorted;

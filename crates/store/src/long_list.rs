@@ -24,7 +24,6 @@ mod tree;
 use crate::SMALL_BLOCKS;
 use crate::list::ListEnd;
 use crate::packed::{Element, EntryRun, Iter};
-use crate::pulse;
 use block::ListBlock;
 use std::iter::FusedIterator;
 use std::ops::Range;
@@ -84,7 +83,6 @@ impl LongList {
     /// The block that has the element at `index`, and the element's index in it.
     #[inline]
     fn find(&self, mut index: usize) -> Option<(&ListBlock, usize)> {
-        pulse::step();
         if index < self.head.len() {
             return Some((&self.head, index));
         }

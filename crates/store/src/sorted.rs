@@ -45,7 +45,6 @@ mod piece;
 mod slab;
 mod tree;
 
-use crate::pulse;
 use crate::tables::KeyHasher;
 use index::{Index, print};
 pub(crate) use leaf::ScoredMember;
@@ -116,7 +115,6 @@ impl SortedSet {
     /// Where the member is.
     #[inline]
     fn find(&self, hash: u64, member: &[u8]) -> Option<Spot> {
-        pulse::step();
         self.index.find(hash, |leaf| {
             let at = self.tree.leaves[leaf].find(member, print(hash))?;
             Some(Spot { leaf, at })
@@ -399,7 +397,6 @@ impl<'a> Iterator for Entries<'a> {
                 let spot = Spot { leaf: number, at: at + 1 };
                 Place { spot, offset: offset + leaf.stride_at(at) }
             } else {
-                pulse::step();
                 let spot = Spot { leaf: leaf.next, at: 0 };
                 Place { spot, offset: self.tree.leaves[leaf.next].offset(0) }
             });
@@ -437,7 +434,6 @@ impl<'a> DoubleEndedIterator for Entries<'a> {
                 let spot = Spot { leaf: number, at: at - 1 };
                 Place { spot, offset: offset - leaf.stride_at(at - 1) }
             } else {
-                pulse::step();
                 let before = &self.tree.leaves[leaf.prev];
                 let at = before.len() - 1;
                 Place { spot: Spot { leaf: leaf.prev, at }, offset: before.offset(at) }

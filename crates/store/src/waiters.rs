@@ -22,7 +22,6 @@
 //!
 //! All of this is a leader's memory: nothing in a log or a snapshot depends on it.
 
-use crate::pulse;
 use quorate_base::ids::{Millis, NodeId, TableIndex};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
@@ -363,7 +362,6 @@ impl Waiters {
             let Some(awaited) = self.keys.get_mut(&at) else { continue };
             let AwaitedKeys { queues, stirred } = awaited;
             let mut look = |name: &Arc<[u8]>, queue: &mut WaitQueue| {
-                pulse::step();
                 let (key, rest) = name.split_at(queue.key);
                 let want = &rest[..rest.len() - size_of::<u32>()];
                 let (table, hash) = at;

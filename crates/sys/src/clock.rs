@@ -21,14 +21,46 @@ pub fn clocks() -> Now {
     Now { wall: wall_clock(), mono }
 }
 
+/// The CPU time of one thread, which any thread can read. On systems other than Linux it is the
+/// monotonic clock, so the thread always appears to run.
+#[derive(Clone, Copy, Debug)]
+pub struct ThreadClock(libc::clockid_t);
+
+impl ThreadClock {
+    /// Returns the clock of the calling thread.
+    pub fn current() -> ThreadClock {
+        #[cfg(target_os = "linux")]
+        {
+            let mut clock = STEADY;
+            // SAFETY: the calling thread exists, and the call writes only to `clock`.
+            unsafe { libc::pthread_getcpuclockid(libc::pthread_self(), &raw mut clock) };
+            ThreadClock(clock)
+        }
+        #[cfg(not(target_os = "linux"))]
+        ThreadClock(STEADY)
+    }
+
+    /// Returns the CPU time in milliseconds, or `None` if the thread has exited.
+    pub fn ms(self) -> Option<u64> {
+        try_read(self.0)
+    }
+}
+
 /// Reads a clock in milliseconds. Actors do this on every turn, and `SystemTime` would add about 60
 /// instructions for its conversions.
 fn read(clock: libc::clockid_t) -> u64 {
+    let ms = try_read(clock);
+    assert!(ms.is_some(), "the kernel has a wall clock and a clock that counts from its boot");
+    ms.unwrap_or_default()
+}
+
+#[inline]
+fn try_read(clock: libc::clockid_t) -> Option<u64> {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the call writes to the timespec that it is given, and to nothing else.
     let failed = unsafe { libc::clock_gettime(clock, &raw mut time) };
-    assert_eq!(failed, 0, "the kernel has a wall clock and a clock that counts from its boot");
-    u64::try_from(time.tv_sec).map_or(0, |secs| secs * 1_000 + time.tv_nsec as u64 / 1_000_000)
+    let ms = |secs: u64| secs * 1_000 + time.tv_nsec as u64 / 1_000_000;
+    (failed == 0).then(|| u64::try_from(time.tv_sec).map_or(0, ms))
 }
 
 #[cfg(test)]

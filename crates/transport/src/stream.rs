@@ -46,17 +46,51 @@ impl Stream {
 
     /// Its halves.
     pub fn split(self) -> (Reader, Writer) {
-        let (socket, connection) = match self {
+        let (socket, connection) = self.into_parts();
+        halves(socket, connection)
+    }
+
+    /// Removes the connection from this thread's runtime, so that another thread can serve it.
+    ///
+    /// # Errors
+    /// When the socket cannot be deregistered.
+    pub fn detach(self) -> io::Result<DetachedStream> {
+        let (socket, connection) = self.into_parts();
+        Ok(DetachedStream { socket: socket.into_std()?, connection })
+    }
+
+    fn into_parts(self) -> (TcpStream, Option<Connection>) {
+        match self {
             Stream::Plain(socket) => (socket, None),
             Stream::Tls(stream) => match *stream {
                 TlsStream::Client(stream) => with_connection(stream.into_inner()),
                 TlsStream::Server(stream) => with_connection(stream.into_inner()),
             },
-        };
-        let records = connection.map(|connection| Rc::new(RefCell::new(Records::new(connection))));
-        let (read, write) = socket.into_split();
-        (Reader { socket: read, records: records.clone() }, Writer { socket: write, records })
+        }
     }
+}
+
+/// A connection that belongs to no thread's runtime.
+#[derive(Debug)]
+pub struct DetachedStream {
+    socket: std::net::TcpStream,
+    connection: Option<Connection>,
+}
+
+impl DetachedStream {
+    /// Registers the connection with this thread's runtime, and returns its halves.
+    ///
+    /// # Errors
+    /// When the socket cannot be registered.
+    pub fn split(self) -> io::Result<(Reader, Writer)> {
+        Ok(halves(TcpStream::from_std(self.socket)?, self.connection))
+    }
+}
+
+fn halves(socket: TcpStream, connection: Option<Connection>) -> (Reader, Writer) {
+    let records = connection.map(|connection| Rc::new(RefCell::new(Records::new(connection))));
+    let (read, write) = socket.into_split();
+    (Reader { socket: read, records: records.clone() }, Writer { socket: write, records })
 }
 
 fn with_connection(
@@ -118,18 +152,13 @@ impl Writer {
     ///
     /// # Errors
     /// Those of the connection. After [`io::ErrorKind::WouldBlock`] the next write has to begin with the
-    /// same bytes, if this one [`has_begun`](Writer::has_begun).
+    /// same bytes, because they may already be encrypted.
     #[inline]
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         match &self.records {
             None => self.socket.try_write(bytes),
             Some(records) => records.borrow_mut().write(&self.socket, bytes),
         }
-    }
-
-    /// Whether bytes are encrypted that do not count as written yet.
-    pub fn has_begun(&self) -> bool {
-        self.records.as_ref().is_some_and(|records| records.borrow().sealed > 0)
     }
 
     /// Ready when there may be room.

@@ -33,7 +33,7 @@ pub enum Packet {
     Ready,
     /// Operations for partitions that the receiver serves.
     Execute {
-        /// Names the request on this stream.
+        /// Names the request on this link. A ping can revoke it by this id.
         id: u64,
         /// The operations.
         batch: Batch,
@@ -55,8 +55,8 @@ pub enum Packet {
         /// Whether they are the last.
         last: bool,
     },
-    /// A message of the commit protocol for a partition.
-    Partition(PartitionId, ToPartition),
+    /// A message of the commit protocol for a partition. A prepare needs a proof of freshness.
+    Partition(PartitionId, ToPartition, Option<FreshnessProof>),
     /// A message of the commit protocol for the Coordinator.
     Coordinator(ToCoordinator),
     /// A message of the commit protocol for a node that the sender does not reach. The receiver
@@ -109,6 +109,8 @@ pub enum Packet {
         number: u64,
         /// The number of the last pong that came.
         seen: u64,
+        /// The id of the last request that the sender may have abandoned, or 0.
+        abandoned: u64,
     },
     /// The answer, with the same number.
     Pong(u64),
@@ -116,6 +118,17 @@ pub enum Packet {
     Busy,
     /// Which users the sender has: twice a second, and when they change.
     Users(Box<UsersNews>),
+    /// Traffic for the data connection, sent with each ping.
+    Keepalive,
+}
+
+/// The data from which a receiver decides whether a prepare's coordinator still waits for the vote.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FreshnessProof {
+    /// The request's id on this link. A ping can revoke the prepare by this id.
+    pub id: u64,
+    /// The term in which the receiver led the partition, as known to the sender.
+    pub term: Term,
 }
 
 /// What is passed on for another node.
@@ -132,7 +145,7 @@ impl Relayed {
     /// of a third node.
     pub fn of(packet: &Packet, is_replicated: impl Fn(PartitionId) -> bool) -> Option<Relayed> {
         match packet {
-            Packet::Partition(to, message) if message.may_be_relayed(*to, is_replicated) => {
+            Packet::Partition(to, message, _) if message.may_be_relayed(*to, is_replicated) => {
                 Some(Relayed::Partition(*to, message.clone()))
             }
             Packet::Coordinator(message) if message.may_be_relayed() => {
@@ -146,7 +159,7 @@ impl Relayed {
 impl From<Relayed> for Packet {
     fn from(relayed: Relayed) -> Packet {
         match relayed {
-            Relayed::Partition(to, message) => Packet::Partition(to, message),
+            Relayed::Partition(to, message) => Packet::Partition(to, message, None),
             Relayed::Coordinator(message) => Packet::Coordinator(message),
         }
     }
@@ -322,7 +335,7 @@ impl Packet {
             Packet::Execute { batch, .. } => {
                 batch.heads().try_for_each(|head| extent.asked_for(head.partition))
             }
-            Packet::Partition(id, message) => {
+            Packet::Partition(id, message, _) => {
                 extent.partition(*id)?;
                 extent.message_to_partition(message)
             }
@@ -364,6 +377,7 @@ impl Packet {
             | Packet::Ping { .. }
             | Packet::Pong(_)
             | Packet::Users(_)
+            | Packet::Keepalive
             | Packet::Busy => Ok(()),
         }
     }
@@ -475,8 +489,8 @@ mod tests {
         };
         for packet in [
             Packet::Leads(PartitionId(0), NodeId(2), Term(7)),
-            Packet::Partition(PartitionId(1), decide(1, 0)),
-            Packet::Partition(PartitionId(0), knows),
+            Packet::Partition(PartitionId(1), decide(1, 0), None),
+            Packet::Partition(PartitionId(0), knows, None),
             Packet::Verified(vec![PartitionId(0)]),
             Packet::Replicas(vec![(PartitionId(0), 2)]),
             Packet::Raft(vec![(PartitionId(0), serde_bytes::ByteBuf::new())]),
@@ -503,13 +517,13 @@ mod tests {
             Packet::Leads(none, NodeId(2), Term(1)),
             Packet::Leads(some, NodeId(2), Term(TERM_MAX)),
             Packet::Leads(some, NodeId(2), Term(u64::MAX)),
-            Packet::Partition(none, decide(1, 0)),
-            Packet::Partition(some, decide(9, 0)),
-            Packet::Partition(some, decide(1, 2)),
-            Packet::Partition(some, applied),
-            Packet::Partition(some, ToPartition::Poll { txn: txn(1), asker: Some(none) }),
+            Packet::Partition(none, decide(1, 0), None),
+            Packet::Partition(some, decide(9, 0), None),
+            Packet::Partition(some, decide(1, 2), None),
+            Packet::Partition(some, applied, None),
+            Packet::Partition(some, ToPartition::Poll { txn: txn(1), asker: Some(none) }, None),
             Packet::Coordinator(ToCoordinator::Pending { txn: txn(1), partition: none }),
-            Packet::Partition(some, inquire),
+            Packet::Partition(some, inquire, None),
             relay(4, some, decide(1, 0)),
             relay(3, none, decide(1, 0)),
             relay(3, some, decide(9, 0)),

@@ -28,7 +28,7 @@ use quorate_pubsub::announcements::Announcement;
 use quorate_store::waiters::Waiter;
 use quorate_txn::protocol::{Ticket, ToPartition};
 use std::sync::Arc;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 /// Operations to be executed, from a Session here or elsewhere.
 #[derive(Message, Debug)]
@@ -68,26 +68,48 @@ pub enum Answer {
         stream: u64,
         /// The request's id on that stream.
         id: u64,
-        /// The other node may have given it up from then on: it is not executed any more.
-        until: Now,
+        /// The permission to execute the request.
+        lease: ServingLease,
     },
+    /// To a task of this node that has split another node's request over several Buckets.
+    Split(oneshot::Sender<Outcome>, ServingLease),
 }
 
+/// The time until which another node surely waits for its request. The Peer extends it with each ping,
+/// and closes the channel when the request is revoked.
+pub type ServingLease = watch::Receiver<Now>;
+
 impl Answer {
-    /// Whether who asked may have given up.
-    pub(super) fn is_late(&self, now: Now) -> bool {
-        matches!(self, Answer::Peer { until, .. } if now.may_be_past(*until))
+    /// Returns the lease of a request that came from another node.
+    pub(super) fn lease(&self) -> Option<&ServingLease> {
+        match self {
+            Answer::Session(_) => None,
+            Answer::Peer { lease, .. } | Answer::Split(_, lease) => Some(lease),
+        }
     }
 
-    pub(super) fn give(self, batch: Batch, replies: Replies) {
+    /// Returns the time from which another node may have abandoned its request.
+    pub(super) fn deadline(&self) -> Option<Now> {
+        self.lease().map(|lease| *lease.borrow())
+    }
+
+    pub(in crate::actors) fn give(self, batch: Batch, replies: Replies) {
         match self {
             // A Session that is gone needs no answer.
-            Answer::Session(session) => drop(session.send(Ok((batch, replies)))),
+            Answer::Session(task) | Answer::Split(task, _) => drop(task.send(Ok((batch, replies)))),
             Answer::Peer { peer, stream, id, .. } => {
                 peer.do_send(peer::Answered { stream, id, batch, replies });
             }
         }
     }
+}
+
+/// Returns the replies that tell the sender of a batch that nothing was executed, so it may retry.
+pub fn not_executed(batch: &Batch) -> Replies {
+    let mut replies =
+        Replies { not_leader: (0..batch.len() as u32).collect(), ..Replies::default() };
+    (0..batch.len()).for_each(|_| replies.end());
+    replies
 }
 
 /// What became of records that another copy of an eventual table was told.
@@ -192,10 +214,15 @@ pub struct NodeDown {
     pub dead: bool,
 }
 
-/// A linked node is busy with long work: it is waited for.
+/// A linked node, or this node, is busy with long work: it is waited for.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct NodeBusy(pub NodeId);
+
+/// This node's disk is busy with a large write.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct DiskBusy;
 
 /// A linked node does not answer, or answers again.
 #[derive(Message)]

@@ -1,7 +1,7 @@
 //! Waiting for other copies of eventual tables, before a read and after a write.
 
 use super::copies::{ask, ask_one};
-use super::{Asker, Bucket};
+use super::{Asker, Bucket, not_executed};
 use crate::actors::book::Book;
 use actix::{Context, Handler, Message};
 use futures::StreamExt;
@@ -42,7 +42,7 @@ type Refused = BTreeMap<usize, Vec<u8>>;
 /// A batch of which some operations were refused, and who waits for it.
 #[derive(Debug)]
 pub(super) struct Partly {
-    asker: Box<Asker>,
+    pub(super) asker: Box<Asker>,
     whole: Batch,
     refused: Refused,
     /// Operations that are executed before it: what other copies hold is taken over.
@@ -119,7 +119,12 @@ impl Bucket {
         let now = self.look();
         match self.run(batch, replies, now) {
             Executed::Done(batch, replies) => self.give(batch, replies, asker),
-            Executed::Parked(parked) => self.park(parked, asker),
+            Executed::Parked(parked) => {
+                if let Some(deadline) = asker.deadline() {
+                    self.note_deadline(parked, deadline);
+                }
+                self.park(parked, asker);
+            }
         }
     }
 
@@ -214,6 +219,11 @@ impl Handler<Advice> for Bucket {
         let Some((whole, replies, asker)) = self.consultations.batches.remove(&number) else {
             return;
         };
+        // Another node may have abandoned its request during the quorum read.
+        if refused.len() < whole.len() && self.is_past(asker.deadline()) {
+            let replies = not_executed(&whole);
+            return asker.give(whole, replies);
+        }
         if refused.is_empty() && merges.is_empty() {
             return self.execute(whole, replies, asker);
         }

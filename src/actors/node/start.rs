@@ -15,6 +15,7 @@ use crate::actors::peer::{self, Peer};
 use crate::actors::recovery::{self, Found, is_logged};
 use crate::actors::runner::{Runner, RunnerLink};
 use crate::actors::users::{self, UserStore};
+use crate::actors::watchdog;
 use crate::metrics::LogCounts;
 use crate::net::credentials::LatestCredentials;
 use actix::{Actor, Addr, Context};
@@ -53,6 +54,8 @@ struct Plan {
     arbiters: Arbiters,
     birth: Birth,
     setup: Setup,
+    /// The watchdog's signal to the control connections.
+    busy: watch::Sender<()>,
 }
 
 /// What the node knows of its earlier lives, and which life this is.
@@ -103,7 +106,7 @@ pub async fn start(
     let (doors, mut past) = open_doors_and_disk(&config, &own, birth).await?;
     let users = UserStore::open(config.clone(), id, declared, birth.clock, arbiters.for_files())?;
     let setup = setup(&config, birth, &arbiters, &users, credentials.clone());
-    let plan = Plan { setup, config, own, id, arbiters, birth };
+    let plan = Plan { setup, config, own, id, arbiters, birth, busy: watch::Sender::default() };
 
     let topology = Arc::new(Topology::new(past.placement.clone()));
     let cores = plan.place(&mut past, &topology)?;
@@ -125,6 +128,7 @@ pub async fn start(
         users.start(),
         actors.disk.as_ref().map(|(_, archive)| archive.clone()),
     );
+    plan.start_watchdog(book.clone(), log_counts.clone());
     let connected = plan.setup.connected.clone();
     let refused = Arc::new(Refused::default());
     let metrics = Metrics::new(
@@ -451,11 +455,22 @@ impl Plan {
             let hello = Hello { seen, ..hello.clone() };
             let link = Link::new(hello, node.id, suspect_after).remembering(last_life);
             let queue_max = config.limits.peer_queue;
+            let control = peer::ControlThread {
+                arbiter: self.arbiters.control(),
+                busy: self.busy.subscribe(),
+            };
             let peer =
-                Peer::new(self.id, node.id, address, link, queue_max, birth.clock, birth.failpoint);
+                Peer::new(node.id, address, control, link, queue_max, birth.clock, birth.failpoint);
             (node.id, peer.start())
         };
         others.map(start).collect()
+    }
+
+    /// Starts the watchdog, if the node has a thread for it.
+    fn start_watchdog(&self, book: Arc<Book>, counts: Arc<LogCounts>) {
+        let Arbiters::On { buckets, log, control, .. } = self.arbiters.clone() else { return };
+        let timeout = self.config.replication.election_timeout;
+        control.spawn(watchdog::run(book, buckets, log, counts, timeout, self.busy.clone()));
     }
 
     /// Makes replicas of other generations of the node's partitions.

@@ -207,7 +207,7 @@ impl Handler<Introduced> for Peer {
         let (id, now) = (self.next_stream + 1, self.now_ms());
         match self.link.introduced(id, hello, &from, now, &mut self.effects) {
             Greeting::Keep(own) => {
-                self.open(stream, rest, ctx);
+                self.open(stream, rest, !self.link.dials_data(), ctx);
                 self.queue_on(id, &Packet::Hello(own), ctx);
             }
             Greeting::Tell(own) => drop(actix_rt::spawn(tell(stream, own))),

@@ -3,7 +3,7 @@
 //! A packet that no node of this version sends ends the link. Messages of the commit protocol that one
 //! read brought leave together, and keep their place among what else goes to the same actors.
 
-use super::requests::{fail, give};
+use super::requests::fail;
 use super::{Convey, Peer};
 use crate::actors::archive;
 use crate::actors::book::Book;
@@ -12,11 +12,12 @@ use crate::actors::coordinator;
 use crate::actors::users;
 use actix::{AsyncContext, Context, Handler, Message};
 use bytes::Bytes;
-use quorate_base::ids::{NodeId, PartitionId};
+use quorate_base::ids::{NodeId, Now, PartitionId};
 use quorate_cluster::link::{StreamId, Word};
 use quorate_commands::Redis;
 use quorate_partition::PREPARE_LATE_MS;
 use quorate_pubsub::announcements::Announcement;
+use quorate_txn::protocol::ToPartition;
 use quorate_wire::{Extent, Packet, Relayed};
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -58,7 +59,7 @@ impl Peer {
                         self.close(stream, "it answers what was not asked", ctx);
                         return;
                     }
-                    give(answer, batch, replies);
+                    answer.give(batch, replies);
                 }
             }
             Packet::Piece { number, bytes, last } => {
@@ -70,10 +71,16 @@ impl Peer {
                 }
             }
             // A message for a partition that is not here would come straight back.
-            Packet::Partition(_, message) if !message.is_known::<Redis>() => {
+            Packet::Partition(_, message, _) if !message.is_known::<Redis>() => {
                 self.close(stream, UNKNOWN_OPERATIONS, ctx);
             }
-            Packet::Partition(to, message) => {
+            Packet::Partition(to, message @ ToPartition::Prepare(_), proof)
+                if !proof.is_some_and(|proof| self.is_fresh(to, proof, &book)) =>
+            {
+                self.name_leader(to, book.node, &book, ctx);
+                self.deliver_expired(to, message, &book);
+            }
+            Packet::Partition(to, message, _) => {
                 self.name_leader(to, book.node, &book, ctx);
                 self.dispatch.to_partition_here(&book, to, message);
             }
@@ -147,7 +154,11 @@ impl Peer {
             }
             Packet::Claim(nonce) => self.hear(stream, Word::Claim(nonce), ctx),
             Packet::Yours(nonce, yours) => self.hear(stream, Word::Yours(nonce, yours), ctx),
-            Packet::Ping { number, seen } => self.hear(stream, Word::Ping { number, seen }, ctx),
+            Packet::Ping { number, seen, abandoned } => {
+                self.hear(stream, Word::Ping { number, seen, abandoned }, ctx);
+                self.renew_lease();
+            }
+            Packet::Keepalive => self.hear(stream, Word::Keepalive, ctx),
             Packet::Pong(number) => self.hear(stream, Word::Pong(number), ctx),
             Packet::Busy => self.hear(stream, Word::Busy, ctx),
             Packet::Hello(_) => self.close(stream, "it introduced itself twice", ctx),
@@ -183,6 +194,15 @@ impl Peer {
         if let Some(book) = &self.book {
             self.dispatch.send(book);
         }
+    }
+
+    /// Passes on a prepare with an expired deadline, so that its partition refuses to vote.
+    fn deliver_expired(&mut self, to: PartitionId, prepare: ToPartition, book: &Book) {
+        self.deliver();
+        let until = self.dispatch.until.replace(Now::default());
+        self.dispatch.to_partition_here(book, to, prepare);
+        self.deliver();
+        self.dispatch.until = until;
     }
 
     /// Gives each Bucket the messages for its partitions.
@@ -225,12 +245,12 @@ impl Handler<Inbound> for Peer {
             let until_ms = self.link.serves_until().saturating_add(PREPARE_LATE_MS);
             self.dispatch.until = Some(now.plus(until_ms.saturating_sub(self.elapsed.at(now))));
         }
+        let now = self.now_ms();
+        self.link.heard(stream, now);
         for packet in packets {
             if !self.link.has(stream) {
                 break;
             }
-            let now = self.now_ms();
-            self.link.heard(now);
             // What goes to the same actors as these keeps its place among them.
             if !matches!(packet, Packet::Partition(..) | Packet::Coordinator(_) | Packet::Wake(_)) {
                 self.deliver();

@@ -7,16 +7,16 @@
 use super::Peer;
 use super::inbound::UNKNOWN_OPERATIONS;
 use crate::actors::book::Book;
-use crate::actors::bucket::{Answer, Execute, Failure};
+use crate::actors::bucket::{Answer, Execute, Failure, ServingLease, not_executed};
 use actix::{AsyncContext, Context, Handler, Message};
-use quorate_base::ids::NodeId;
+use quorate_base::ids::{NodeId, Now, PartitionId};
 use quorate_batch::machine::Machine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::round;
 use quorate_batch::{Batch, Op, OpCode, Replies};
 use quorate_commands::Redis;
 use quorate_store::tables::Access;
-use quorate_wire::Packet;
+use quorate_wire::{FreshnessProof, Packet};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -77,11 +77,29 @@ impl Peer {
         replies
     }
 
-    /// Answers a request that it was not executed.
-    fn turn_away(&mut self, id: u64, count: usize, ctx: &mut Context<Self>) {
-        let mut replies = Replies { not_leader: (0..count as u32).collect(), ..Replies::default() };
-        (0..count).for_each(|_| replies.end());
-        self.queue(&Packet::Executed { id, replies }, ctx);
+    /// Publishes the end of the serving lease to the requests that wait on this node.
+    pub(super) fn renew_lease(&mut self) {
+        let now = (self.clock)();
+        let left_ms = self.link.serves_until().saturating_sub(self.elapsed.at(now));
+        self.lease.send_replace(now.plus(left_ms));
+    }
+
+    /// Ends the lease of the requests that wait on this node. Later requests get a new lease.
+    pub(super) fn revoke_lease(&mut self) {
+        std::mem::take(&mut self.lease).send_replace(Now::default());
+    }
+
+    /// Returns the proof of freshness for a prepare that is about to be sent.
+    pub(super) fn prove_fresh(&mut self, to: PartitionId) -> Option<FreshnessProof> {
+        let (leader, term) = self.book.as_ref()?.topology.leader_and_term(to)?;
+        (leader == self.other).then(|| FreshnessProof { id: self.link.next_request(), term })
+    }
+
+    /// Returns whether the serving lease covers a prepare. A coordinator stops waiting for a vote if it
+    /// suspects this node, or if the partition has had another leader in the meantime.
+    pub(super) fn is_fresh(&self, to: PartitionId, proof: FreshnessProof, book: &Book) -> bool {
+        let is_past = |(_, term)| term > proof.term && book.is_replicated(to);
+        !self.link.is_revoked(proof.id) && !book.topology.leader_and_term(to).is_some_and(is_past)
     }
 
     pub(super) fn on_execute(
@@ -101,18 +119,18 @@ impl Peer {
         };
         let first = batch.heads().next().and_then(placed);
         let together = batch.heads().all(|head| placed(head) == first);
-        let now = (self.clock)();
-        let left_ms = self.link.serves_until().saturating_sub(self.elapsed.at(now));
-        if left_ms == 0 {
-            // The other node may have given it up: it is not executed, and so may be asked again.
-            return self.turn_away(id, batch.len(), ctx);
+        if self.link.is_revoked(id) {
+            self.queue(&Packet::Executed { id, replies: not_executed(&batch) }, ctx);
+            return;
         }
-        let answer = Answer::Peer { peer: ctx.address(), stream, id, until: now.plus(left_ms) };
+        // The Bucket checks the lease just before it executes the batch.
+        let answer =
+            Answer::Peer { peer: ctx.address(), stream, id, lease: self.lease.subscribe() };
         if together {
             let bucket = &book.buckets[first.unwrap_or(0)];
             bucket.do_send(Execute { batch, replies: Replies::default(), answer });
         } else {
-            actix_rt::spawn(split(batch, answer, book.clone()));
+            actix_rt::spawn(split(batch, answer, self.lease.subscribe(), book.clone()));
         }
     }
 }
@@ -127,11 +145,10 @@ impl Handler<Execute> for Peer {
         let is_up = self.link.is_up();
         if !is_up || self.link.is_suspected() && self.book.as_ref().is_some_and(replicated) {
             let replies = self.unreachable(&batch);
-            give(answer, batch, replies);
+            answer.give(batch, replies);
             return;
         }
-        self.next_request += 1;
-        let id = self.next_request;
+        let id = self.link.next_request();
         let packet = Packet::Execute { id, batch };
         let queued = self.queue(&packet, ctx);
         let Packet::Execute { batch, .. } = packet else { return };
@@ -142,7 +159,7 @@ impl Handler<Execute> for Peer {
         } else {
             // Cut off by this very packet, which may have left in part: not whole, so not executed.
             let replies = self.unreachable(&batch);
-            give(answer, batch, replies);
+            answer.give(batch, replies);
         }
     }
 }
@@ -174,13 +191,13 @@ fn reads(code: OpCode) -> bool {
 }
 
 /// Serves a batch whose partitions lie with several Buckets of this node.
-async fn split(batch: Batch, answer: Answer, book: Arc<Book>) {
+async fn split(batch: Batch, answer: Answer, lease: ServingLease, book: Arc<Book>) {
     let place =
         |op: &Op<'_>| book.placed.get(op.head.partition.index()).copied().flatten().unwrap_or(0);
     let mut waiting = Vec::new();
     for (bucket, share) in round::spread(&batch, place) {
         let (told, outcome) = oneshot::channel();
-        let answer = Answer::Session(told);
+        let answer = Answer::Split(told, lease.clone());
         book.buckets[bucket].do_send(Execute { batch: share, replies: Replies::default(), answer });
         waiting.push((bucket, outcome));
     }
@@ -191,17 +208,7 @@ async fn split(batch: Batch, answer: Answer, book: Arc<Book>) {
         done.insert(bucket, replies);
     }
     let replies = round::gather::<Redis>(&batch, place, &done);
-    give(answer, batch, replies);
-}
-
-pub(super) fn give(answer: Answer, batch: Batch, replies: Replies) {
-    match answer {
-        // A Session that is gone needs no answer.
-        Answer::Session(session) => drop(session.send(Ok((batch, replies)))),
-        Answer::Peer { peer, stream, id, .. } => {
-            peer.do_send(Answered { stream, id, batch, replies });
-        }
-    }
+    answer.give(batch, replies);
 }
 
 pub(super) fn fail(answer: Answer, batch: Batch, failure: Failure) {

@@ -7,20 +7,21 @@
 use super::handshake::HELLO_BYTES_MAX;
 use super::inbound::{Inbound, Spoken};
 use super::{Closed, Peer};
-use crate::actors::pulse::Line;
 use crate::net::frame::{
     self, FRAME_BYTES_MAX, FrameError, Incoming, Outgoing, PIECE_BYTES, PIECES_BYTES_MAX,
 };
-use actix::Addr;
+use actix::{Addr, SpawnHandle};
 use quorate_base::ids::PartitionId;
 use quorate_cluster::link::StreamId;
 use quorate_consensus::is_beat;
-use quorate_transport::stream::Reader;
+use quorate_transport::stream::{Reader, Writer};
 use quorate_wire::Packet;
 use std::io;
 use std::rc::Rc;
 use tokio::io::AsyncReadExt;
-use tokio::sync::oneshot;
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
 
 /// Why a stream ended that its other end closed in order: as a process does that ends, whatever ends
 /// it, unless it leaves words unread.
@@ -45,7 +46,55 @@ pub(super) struct Stream {
     /// Those that have come in part.
     pub(super) incoming: Incoming,
     /// The socket is full and will say when it is not, or was given enough for one turn.
-    pub(super) blocked: bool,
+    pub(super) blocked: Option<SpawnHandle>,
+}
+
+/// The destination of a stream's bytes. Dropping it closes the socket.
+#[derive(Debug)]
+pub(super) enum Line {
+    /// The socket of a data connection, and the task that reads it.
+    Data { writer: Writer, reader: JoinHandle<()> },
+    /// The queue of the task that serves a control connection. The task exits when `_guard` is dropped.
+    Control { frames: mpsc::Sender<Vec<u8>>, _guard: oneshot::Sender<()> },
+}
+
+impl Line {
+    /// Waits until a write may succeed.
+    pub(super) async fn writable(&self) -> io::Result<()> {
+        match self {
+            Line::Data { writer, .. } => std::future::poll_fn(|task| writer.poll_ready(task)).await,
+            Line::Control { frames, .. } => {
+                drop(frames.reserve().await);
+                Ok(())
+            }
+        }
+    }
+
+    /// Writes a prefix of `bytes` and returns its length. A control connection takes all or nothing, so
+    /// its task receives whole frames.
+    fn write(&self, bytes: &[u8]) -> io::Result<usize> {
+        match self {
+            Line::Data { writer, .. } => writer.try_write(bytes),
+            Line::Control { frames, .. } => {
+                match frames.try_reserve() {
+                    Ok(permit) => permit.send(bytes.to_vec()),
+                    Err(TrySendError::Full(())) => return Err(io::ErrorKind::WouldBlock.into()),
+                    // The task has already sent `Closed`, with the reason.
+                    Err(TrySendError::Closed(())) => {}
+                }
+                Ok(bytes.len())
+            }
+        }
+    }
+}
+
+impl Drop for Line {
+    fn drop(&mut self) {
+        // The reader of a stalled connection would never see the end of the stream.
+        if let Line::Data { reader, .. } = self {
+            reader.abort();
+        }
+    }
 }
 
 impl Stream {

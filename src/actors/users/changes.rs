@@ -82,11 +82,14 @@ pub(super) fn ask_catalog(
     query: CatalogQuery<'_>,
 ) -> impl Future<Output = Result<Option<Users>, Unanswered>> + use<> {
     let (answer, outcome) = oneshot::channel();
+    // A write waits for its outcome like any other. After a timeout it could still be executed, and
+    // undo a later change.
+    let limit = if matches!(query, CatalogQuery::PutUsers(..)) { Duration::MAX } else { PATIENCE };
     let (batch, replies, answer) =
         (query.batch(catalog), Replies::default(), Answer::Session(answer));
     book.execute(book.route(catalog), Execute { batch, replies, answer });
-    async {
-        let replies = match timeout(PATIENCE, outcome).await {
+    async move {
+        let replies = match timeout(limit, outcome).await {
             Ok(Ok(Ok((_, replies)))) => replies,
             Ok(Ok(Err((_, Failure::Refused(_))))) => {
                 return Err(Unanswered { may_have_written: false });

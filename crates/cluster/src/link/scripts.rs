@@ -49,9 +49,10 @@ fn word(word: Word) -> String {
         Word::Claim(nonce) => format!("is nonce {nonce} yours?"),
         Word::Yours(nonce, true) => format!("nonce {nonce} is mine"),
         Word::Yours(nonce, false) => format!("nonce {nonce} is not mine"),
-        Word::Ping { number, seen } => format!("ping {number}, the last pong was {seen}"),
+        Word::Ping { number, seen, .. } => format!("ping {number}, the last pong was {seen}"),
         Word::Pong(number) => format!("pong {number}"),
         Word::Busy => "busy".to_owned(),
+        Word::Keepalive => "keepalive".to_owned(),
     }
 }
 
@@ -66,6 +67,7 @@ fn tell(effect: &LinkEffect) -> String {
         LinkEffect::Suspect => "suspected".to_owned(),
         LinkEffect::Trust => "trusted".to_owned(),
         LinkEffect::Busy => "busy, waited for".to_owned(),
+        LinkEffect::Revoke => "revoke the waiting requests".to_owned(),
         LinkEffect::Down(why) => format!("down: {why}"),
         LinkEffect::Final => "what was asked over lost links is final".to_owned(),
         LinkEffect::Ended { life, dead: false } => format!("life {} has ended", life.0),
@@ -134,10 +136,11 @@ impl Script {
                     answers.push((*stream, *number));
                     false
                 }
+                LinkEffect::Say(_, Word::Keepalive) => false,
                 _ => true,
             });
             for (stream, number) in answers.into_iter().filter(|_| pongs) {
-                self.link.heard(self.now);
+                self.heard_on_both();
                 self.link.hear(stream, Word::Pong(number), self.now, &mut effects);
             }
             let now = self.now;
@@ -148,6 +151,13 @@ impl Script {
             writeln!(told, "pinged {pings} times{answered}")?;
         }
         Ok(())
+    }
+
+    /// Delivers a packet on each connection.
+    fn heard_on_both(&mut self) {
+        for stream in [self.link.data_stream(), self.link.control_stream()].into_iter().flatten() {
+            self.link.heard(stream, self.now);
+        }
     }
 
     /// Makes a link that stands: both nodes dial, and each proves what it is.
@@ -172,7 +182,7 @@ impl Script {
         effects: &mut Vec<LinkEffect>,
     ) -> Result<(), Box<dyn Error>> {
         let (stream, number) = (args.next()?, args.next()?);
-        self.link.heard(self.now);
+        self.link.heard(stream, self.now);
         if !self.link.hear(stream, word(number), self.now, effects) {
             writeln!(told, "it has no place on stream {stream}")?;
         }
@@ -260,8 +270,8 @@ impl goldenscript::Runner for Script {
                 self.hear(&mut args, word, &mut told, &mut effects)?;
             }
             "ping" => {
-                let seen = args.key("seen", 0)?;
-                let word = |number| Word::Ping { number, seen };
+                let (seen, abandoned) = (args.key("seen", 0)?, args.key("abandoned", 0)?);
+                let word = |number| Word::Ping { number, seen, abandoned };
                 self.hear(&mut args, word, &mut told, &mut effects)?;
             }
             // busy MS: says so every 100 ms for so long, and answers no ping.
@@ -269,7 +279,7 @@ impl goldenscript::Runner for Script {
                 let until = self.now + args.next::<u64>()?;
                 let mut waited = 0;
                 while self.now < until {
-                    self.link.heard(self.now);
+                    self.link.heard(ACCEPTED.0, self.now);
                     self.link.hear(ACCEPTED.0, Word::Busy, self.now, &mut effects);
                     let before = effects.len();
                     effects.retain(|effect| *effect != LinkEffect::Busy);
@@ -281,8 +291,17 @@ impl goldenscript::Runner for Script {
                 writeln!(told, "{waited} times it was waited for")?;
             }
             "pong" => self.hear(&mut args, Word::Pong, &mut told, &mut effects)?,
-            // Any packet on a stream of the link.
-            "packet" => self.link.heard(self.now),
+            // Any packet on each stream of the link.
+            "packet" => self.heard_on_both(),
+            // request ID: a request of the other node arrives.
+            "request" => {
+                let verdict = match self.link.is_revoked(args.next()?) {
+                    true => "revoked",
+                    false if self.link.serves_until() > self.now => "executed",
+                    false => "no lease",
+                };
+                writeln!(told, "{verdict}")?;
+            }
             "closed" => {
                 let in_order = args.key("in_order", true)?;
                 let (stream, why) = (args.next()?, "its stream ended");

@@ -74,6 +74,10 @@ struct Wire {
     /// The streams of the latest link, and those of links that were lost since the last was final.
     of_link: [[StreamId; 2]; 2],
     lost: [Vec<StreamId>; 2],
+    /// By receiver: a stream that delivers nothing.
+    stalled: [Option<StreamId>; 2],
+    /// By sender: the last request that it abandoned on the current link.
+    abandoned: [Option<u64>; 2],
 }
 
 impl Wire {
@@ -96,6 +100,8 @@ impl Wire {
             unread: [BTreeMap::new(), BTreeMap::new()],
             of_link: [[0; 2]; 2],
             lost: [Vec::new(), Vec::new()],
+            stalled: [None; 2],
+            abandoned: [None; 2],
         }
     }
 
@@ -116,7 +122,7 @@ impl Wire {
 
     /// Sends to a side, unless its way is cut.
     fn send(&mut self, side: usize, event: Event) {
-        if self.cut[side] {
+        if self.cut[side] || self.stalled[side].is_some_and(|one| event.stream() == Some(one)) {
             return;
         }
         self.sent += 1;
@@ -151,9 +157,18 @@ impl Wire {
                         self.links[side].tick(self.now, &mut effects);
                     }
                     self.carry(side, effects);
+                    self.check_abandoned(side);
                 }
             }
         }
+    }
+
+    /// Checks that an abandoned request would not be executed if it arrived now.
+    fn check_abandoned(&self, side: usize) {
+        let (Some(request), there) = (self.abandoned[side], &self.links[1 - side]) else { return };
+        let is_same_link = self.of_link[side].iter().all(|stream| there.has(*stream));
+        let is_served = there.serves_until() > self.now && !there.is_revoked(request);
+        assert!(!(is_same_link && is_served), "request {request} at {}", self.now);
     }
 
     fn take(&mut self, side: usize, event: Event) {
@@ -180,12 +195,12 @@ impl Wire {
             }
             Event::Failed(_, failure) => link.dial_failed(failure, self.now, &mut effects),
             Event::Hear(stream, word) => {
-                let is_packet = matches!(word, Word::Ping { .. } | Word::Pong(_));
+                let is_packet = matches!(word, Word::Ping { .. } | Word::Pong(_) | Word::Keepalive);
                 let unread = &mut self.unread[side];
                 if !link.is_up() && (is_packet || unread.contains_key(&stream)) {
                     unread.entry(stream).or_default().push(Event::Hear(stream, word));
                 } else if link.has(stream) {
-                    link.heard(self.now);
+                    link.heard(stream, self.now);
                     assert!(link.hear(stream, word, self.now, &mut effects), "{word:?}");
                 }
             }
@@ -249,6 +264,7 @@ impl Wire {
                     let mut asked = std::mem::take(&mut self.lost[side]);
                     if effect == LinkEffect::Suspect {
                         asked.extend(self.of_link[side]);
+                        self.abandoned[side] = Some(self.links[side].next_request());
                     }
                     let there = &self.links[1 - side];
                     let reads = |stream: &StreamId| there.is_up() && there.has(*stream);
@@ -256,6 +272,7 @@ impl Wire {
                     assert!(!late, "{effect:?} at {}", self.now);
                 }
                 LinkEffect::Up(_) => {
+                    self.abandoned[side] = None;
                     let link = &self.links[side];
                     let streams = [link.dialled_stream(), link.accepted_stream()];
                     self.of_link[side] = streams.map(|stream| stream.expect("a link has both"));
@@ -266,7 +283,7 @@ impl Wire {
                     }
                 }
                 LinkEffect::Down(_) => self.lost[side].extend(self.of_link[side]),
-                LinkEffect::Seen(_) => continue,
+                LinkEffect::Seen(_) | LinkEffect::Revoke => continue,
                 _ => {}
             }
             self.told[side].push(effect);
@@ -389,13 +406,34 @@ fn a_silent_node_is_lost_and_linked_again() {
     let mut wire = Wire::linked();
     wire.cut = [true, true];
     wire.run(SILENCE_MS + SUSPECT_MS);
-    let down = LinkEffect::Down("silent for 3 s".into());
+    let down = LinkEffect::Down("silent for 2800 ms".into());
     for side in 0..2 {
         assert_eq!(wire.told[side], [LinkEffect::Suspect, down.clone(), LinkEffect::Final]);
     }
     wire.cut = [false, false];
     wire.run(5_000);
     assert!(wire.links.iter().all(Link::is_up));
+}
+
+#[test]
+fn a_stall_of_one_connection_in_one_direction_is_redialled_within_3_s() {
+    for (name, receiver) in [("data", 0), ("data", 1), ("control", 0), ("control", 1)] {
+        let mut wire = Wire::linked();
+        let link = &wire.links[receiver];
+        wire.stalled[receiver] =
+            if name == "data" { link.data_stream() } else { link.control_stream() };
+        wire.run(3_000);
+        let down = LinkEffect::Down(format!("the {name} connection was silent for 2800 ms"));
+        assert_eq!(wire.counted(receiver, &down), 1, "{:?}", wire.told);
+        assert!(wire.links.iter().all(Link::is_up), "{:?}", wire.told);
+    }
+}
+
+#[test]
+fn keepalives_keep_an_idle_link_up() {
+    let mut wire = Wire::linked();
+    wire.run(3 * SILENCE_MS);
+    assert_eq!(wire.told, [[], []]);
 }
 
 /// A process that was stopped has heard nobody meanwhile, and nobody is to blame for it.

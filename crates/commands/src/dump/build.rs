@@ -4,7 +4,6 @@ use super::dumped::Dumped;
 use quorate_base::ids::Millis;
 use quorate_store::large::Large;
 use quorate_store::list::ListEnd;
-use quorate_store::pulse;
 use quorate_store::tables::Tables;
 use quorate_store::value::ValueBuf;
 
@@ -13,10 +12,7 @@ pub(super) fn build(value: Dumped, tables: &Tables) -> Option<ValueBuf> {
     let (value, distinct) = match value {
         Dumped::String(string) => (ValueBuf::string(string), true),
         Dumped::List(elements) => tables.make_list(|list| {
-            elements.iter().for_each(|element| {
-                pulse::step();
-                list.push(ListEnd::Back, element);
-            });
+            elements.iter().for_each(|element| list.push(ListEnd::Back, element));
             true
         }),
         Dumped::Set(members) => {

@@ -10,8 +10,6 @@
 //! payloads and ours are equal: of earlier places that begin with the same three bytes only the last
 //! one with their hash is known, and of a run that is referred to only the ends are remembered.
 
-use quorate_store::pulse;
-
 /// References go back by no more than this.
 const BACK_MAX: usize = 1 << 13;
 /// The longest reference.
@@ -139,7 +137,6 @@ pub(super) fn unpack(mut packed: &[u8], length: usize, out: &mut Vec<u8>) -> Opt
     let base = out.len();
     while let Some((&control, rest)) = packed.split_first() {
         packed = rest;
-        pulse::step();
         let control = usize::from(control);
         if control < LITERALS_MAX {
             let (literals, rest) = packed.split_at_checked(control + 1)?;

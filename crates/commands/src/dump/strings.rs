@@ -1,7 +1,6 @@
 //! Many strings in one allocation.
 
 use super::RESTORED_BYTES_MAX;
-use quorate_store::pulse;
 
 /// Strings, one after another. They never take more than [`RESTORED_BYTES_MAX`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,7 +52,6 @@ impl Strings {
 
     /// Adds what is appended to the bytes that are there.
     pub(super) fn append(&mut self, write: impl FnOnce(&mut Vec<u8>) -> Option<()>) -> Option<()> {
-        pulse::step();
         write(&mut self.bytes)?;
         let taken = self.bytes.len() + size_of::<u32>() * (self.ends.len() + 1);
         if taken > RESTORED_BYTES_MAX {

@@ -4,7 +4,6 @@ use super::answer_members;
 use crate::{Answer, Call, CommandError, NOT_AN_INTEGER, SYNTAX, double};
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
-use quorate_store::pulse;
 use quorate_store::set::SetRef;
 use quorate_store::sorted_set::SortedSetRef;
 use quorate_store::value::{ValueType, WrongType};
@@ -204,7 +203,6 @@ impl Combining {
             Joining::Intersection | Joining::Difference => self.sift(call)?,
         };
         members.sort_unstable_by(|(member, score), (other, others)| {
-            pulse::step();
             let scores = score.partial_cmp(others).unwrap_or(Ordering::Equal);
             scores.then_with(|| member.cmp(other))
         });

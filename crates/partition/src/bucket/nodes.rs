@@ -161,6 +161,21 @@ impl<M: Machine> Bucket<M> {
         journals.for_each(|journal| journal.group_mut().node_is_busy(node));
     }
 
+    /// Waits for all reachable nodes, because this node is busy and their messages may be queued
+    /// behind the long work.
+    pub fn this_node_busy(&mut self, now: Now) {
+        self.patience.busy(now.mono);
+        let nodes = self.neighbours.lives.keys().copied();
+        let reachable: Vec<NodeId> = nodes.filter(|node| !self.neighbours.is_away(*node)).collect();
+        reachable.into_iter().for_each(|node| self.node_busy(node, now));
+    }
+
+    /// Gives the disk more time before it counts as hung, because it is busy with a large write.
+    pub fn disk_busy(&mut self) {
+        let journals = self.partitions.iter_mut().flatten().filter_map(Partition::journal_mut);
+        journals.for_each(|journal| journal.group_mut().disk_is_busy());
+    }
+
     /// A node that was suspected answers again.
     pub fn node_trusted(&mut self, node: NodeId) {
         self.neighbours.suspected.remove(&node);

@@ -93,6 +93,34 @@ impl Parking {
 }
 
 impl<M: Machine> Bucket<M> {
+    /// Returns the batch of the operation that waits for a lock with this ticket.
+    pub fn batch_of(&self, ticket: Ticket) -> Option<Parked> {
+        self.tickets.get(&ticket).map(|(waiter, ..)| waiter.parked)
+    }
+
+    /// Records that the sender of a batch may report an unknown outcome at `deadline`, in ms of the
+    /// monotonic clock. Later reads wait for the batch's proposed writes, so that they are conclusive.
+    pub fn note_deadline(&mut self, parked: Parked, deadline: u64) {
+        let Some(waiting) = self.parking.get_mut(parked) else { return };
+        for head in waiting.batch.heads() {
+            if let Some(Some(partition)) = self.partitions.get_mut(head.partition.index())
+                && let Some(journal) = partition.journal_mut()
+                && journal.has_open_entry()
+            {
+                journal.hold_reads_from(deadline);
+            }
+        }
+    }
+
+    /// Removes an operation from its lock queue and returns it unexecuted, so that it may be retried.
+    pub fn withdraw(&mut self, ticket: Ticket, out: &mut Outbox) {
+        let Some((waiter, id, _)) = self.tickets.remove(&ticket) else { return };
+        if let Some(partition) = self.partition_mut(id) {
+            partition.cancel(ticket, &mut out.effects);
+        }
+        self.turn_away(waiter, out);
+    }
+
     /// Gives a waiting operation its reply. With an empty one it keeps what it has: a script is answered before
     /// its effects are applied.
     pub(super) fn fill(&mut self, waiter: OpWaiter, reply: &[u8], out: &mut Outbox) {

@@ -6,7 +6,6 @@
 use super::block::{BlockSpot, NEVER, StoredField};
 use super::region::{Region, follow, place, range_of};
 use crate::SMALL_BLOCKS;
-use crate::pulse;
 use crate::tables::KeyHasher;
 use quorate_base::ids::Millis;
 use std::sync::Arc;
@@ -86,7 +85,6 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
     /// Where an element of this hash and name is, or would be: its region and block, and its spot.
     #[inline]
     fn find(&self, hash: u64, name: &[u8]) -> Option<(usize, usize, Option<BlockSpot>)> {
-        pulse::step();
         let (at, end) = self.region_at(place(hash));
         let region = self.regions.get(at)?;
         let block = region.block_at(end, place(hash));
@@ -197,7 +195,7 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
     /// All elements: blocks in the order of hashes, and those of a block in any.
     pub(super) fn iter(&self) -> impl Iterator<Item = StoredField<'_>> {
         let blocks = self.regions.iter().flat_map(|region| region.blocks());
-        blocks.inspect(|_| pulse::step()).flat_map(|block| block.iter())
+        blocks.flat_map(|block| block.iter())
     }
 
     /// Visits the elements from a place on, in the order of places, until `visit` has had enough;
@@ -268,7 +266,7 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
     pub(super) fn living_region(&self, from: usize, now: Millis) -> Option<usize> {
         let lives = |element: StoredField<'_>| element.expires.is_none_or(|expires| expires > now);
         (from..self.regions.len()).find(|at| {
-            let mut blocks = self.regions[*at].blocks().iter().inspect(|_| pulse::step());
+            let mut blocks = self.regions[*at].blocks().iter();
             blocks.any(|block| block.len() > 0 && block.soonest() > now || block.iter().any(lives))
         })
     }

@@ -3,7 +3,6 @@
 use super::block::{BlockEntries, EntryBlock};
 use super::tree::SharedTree;
 use super::{EntryId, StreamEntry};
-use crate::pulse;
 
 /// The entries, and what is remembered of those that were there.
 #[derive(Clone, Default)]
@@ -255,7 +254,6 @@ impl<'a> Iterator for EntryRange<'a> {
                 }
                 return Some(entry);
             }
-            pulse::step();
             self.block = self.log.blocks.after(&self.block?.first_id());
             self.entries = self.block.map(EntryBlock::iter);
         }
@@ -299,7 +297,6 @@ impl<'a> Iterator for EntryRangeBack<'a> {
                 }
                 return entry;
             }
-            pulse::step();
             let before = self.log.blocks.before(&self.block?.first_id());
             self.enter(before);
         }

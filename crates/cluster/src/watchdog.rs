@@ -1,0 +1,143 @@
+//! Decides whether a node that does not respond is busy or hung.
+//!
+//! One command can occupy a worker thread, or the thread of the write-ahead log, for seconds. The node
+//! then sends no heartbeats. A failover would not help: the other replicas must apply the same write,
+//! and a read would be retried on the next leader. So a separate thread samples these threads and
+//! reports the node as *busy*, which makes the other nodes wait. Commands need not cooperate.
+//!
+//! A thread is *stalled* if it has not answered a probe within one sampling period.
+//!
+//! | Stalled thread | Busy | Hung |
+//! | --- | --- | --- |
+//! | Worker | while it uses CPU time | after an election timeout without CPU time |
+//! | Log | for 1 s of waiting per 8 MiB of a large write | otherwise |
+//!
+//! A node with a hung worker is not reported as busy, so the usual timeouts cause a failover.
+
+/// Samples per election timeout. A stall is reported within two periods.
+const SAMPLES: u64 = 8;
+
+/// The bounds of the sampling period, in ms.
+const PERIOD_MS_MIN: u64 = 10;
+const PERIOD_MS_MAX: u64 = 100;
+
+/// The throughput that a working disk is assumed to have: 8 MiB/s.
+const DISK_BYTES_PER_MS: u64 = (8 << 20) / 1_000;
+
+/// A write to the log is large from this size on. A smaller write gives the disk no extra time.
+pub const LARGE_WRITE_BYTES: u64 = 1 << 20;
+
+/// The state of one thread during a sampling period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ThreadSample {
+    /// The thread answered its probe.
+    Responsive,
+    /// The thread is stalled, and used CPU time.
+    Running,
+    /// The thread is stalled, and used no CPU time.
+    Blocked,
+}
+
+/// The reason why a node is busy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BusyCause {
+    /// A worker thread is in a long computation.
+    Worker,
+    /// The log is writing or syncing a large amount. A worker may be busy too.
+    Disk,
+}
+
+/// The history of one node's samples.
+#[derive(Debug)]
+pub struct Watchdog {
+    election_ms: u64,
+    /// For each worker: how long it has been blocked without interruption, in ms.
+    blocked_ms: Vec<u64>,
+    /// How much longer the log may wait for the disk, in ms.
+    disk_allowance_ms: u64,
+}
+
+impl Watchdog {
+    /// Creates the watchdog of a node with this number of worker threads.
+    pub fn new(workers: usize, election_ms: u64) -> Watchdog {
+        Watchdog { election_ms, blocked_ms: vec![0; workers], disk_allowance_ms: 0 }
+    }
+
+    /// Returns the interval at which [`Watchdog::sample`] must be called, in ms.
+    pub fn period_ms(&self) -> u64 {
+        (self.election_ms / SAMPLES).clamp(PERIOD_MS_MIN, PERIOD_MS_MAX)
+    }
+
+    /// Records that the log has begun a large write.
+    pub fn large_write(&mut self, bytes: u64) {
+        self.disk_allowance_ms = self.disk_allowance_ms.max(bytes / DISK_BYTES_PER_MS);
+    }
+
+    /// Returns whether the log needs to be sampled: only after a large write.
+    pub fn watches_log(&self) -> bool {
+        self.disk_allowance_ms > 0
+    }
+
+    /// Takes the samples of one period, and returns the cause if the node is busy.
+    pub fn sample(&mut self, workers: &[ThreadSample], log: ThreadSample) -> Option<BusyCause> {
+        let period_ms = self.period_ms();
+        for (blocked_ms, sample) in self.blocked_ms.iter_mut().zip(workers) {
+            *blocked_ms =
+                if *sample == ThreadSample::Blocked { *blocked_ms + period_ms } else { 0 };
+        }
+        if log != ThreadSample::Running {
+            self.disk_allowance_ms = self.disk_allowance_ms.saturating_sub(period_ms);
+        }
+        if self.blocked_ms.iter().any(|blocked_ms| *blocked_ms >= self.election_ms) {
+            return None;
+        }
+        if log != ThreadSample::Responsive && self.watches_log() {
+            return Some(BusyCause::Disk);
+        }
+        workers.iter().any(|one| *one != ThreadSample::Responsive).then_some(BusyCause::Worker)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ThreadSample::{Blocked, Responsive, Running};
+    use super::*;
+
+    /// Repeats the same samples for at most an hour, and returns how long the node is busy, in ms.
+    fn busy_ms(watchdog: &mut Watchdog, workers: [ThreadSample; 2], log: ThreadSample) -> u64 {
+        let period_ms = watchdog.period_ms();
+        let periods = 0..3_600_000 / period_ms;
+        periods.take_while(|_| watchdog.sample(&workers, log).is_some()).count() as u64 * period_ms
+    }
+
+    #[test]
+    fn a_running_worker_is_busy_without_limit() {
+        let mut watchdog = Watchdog::new(2, 600);
+        assert_eq!(busy_ms(&mut watchdog, [Responsive, Responsive], Responsive), 0);
+        assert_eq!(busy_ms(&mut watchdog, [Responsive, Running], Responsive), 3_600_000);
+    }
+
+    #[test]
+    fn a_blocked_worker_is_hung_even_if_another_is_running() {
+        let mut watchdog = Watchdog::new(2, 600);
+        assert_eq!(busy_ms(&mut watchdog, [Blocked, Running], Responsive), 525);
+        assert_eq!(watchdog.sample(&[Running; 2], Responsive), Some(BusyCause::Worker));
+    }
+
+    #[test]
+    fn a_disk_gets_time_in_proportion_to_the_write() {
+        let mut watchdog = Watchdog::new(2, 600);
+        assert_eq!(busy_ms(&mut watchdog, [Responsive; 2], Blocked), 0);
+        watchdog.large_write(64 << 20);
+        assert_eq!(watchdog.sample(&[Running; 2], Running), Some(BusyCause::Disk));
+        assert_eq!(busy_ms(&mut watchdog, [Responsive; 2], Blocked), 7_950);
+    }
+
+    #[test]
+    fn an_unused_disk_allowance_expires() {
+        let mut watchdog = Watchdog::new(2, 600);
+        watchdog.large_write(8 << 20);
+        (0..14).for_each(|_| assert_eq!(watchdog.sample(&[Responsive; 2], Responsive), None));
+        assert!(!watchdog.watches_log());
+    }
+}

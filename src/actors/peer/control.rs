@@ -1,0 +1,105 @@
+//! Serves the sockets of control connections on the node's control thread, which runs no commands.
+//!
+//! The Peer still produces and handles the packets, on a worker thread. The task here only moves them,
+//! and adds [`Packet::Busy`] when the watchdog reports long work. So the other node keeps receiving
+//! packets while the Peer's thread is stalled.
+
+use super::stream::{Line, read};
+use super::{Closed, Peer};
+use crate::net::frame;
+use actix::Addr;
+use actix_rt::ArbiterHandle;
+use quorate_cluster::link::StreamId;
+use quorate_transport::stream::{DetachedStream, Stream, Writer};
+use quorate_wire::Packet;
+use std::io;
+use tokio::sync::{mpsc, oneshot, watch};
+
+/// The number of writes that may be queued for the task. Further bytes stay in the Peer's buffer.
+const QUEUED_WRITES_MAX: usize = 16;
+
+/// A handle of the node's control thread.
+#[derive(Clone, Debug)]
+pub struct ControlThread {
+    /// The thread.
+    pub arbiter: ArbiterHandle,
+    /// Signalled by the watchdog while the node is busy.
+    pub busy: watch::Receiver<()>,
+}
+
+impl ControlThread {
+    /// Moves a connection to this thread, and returns the line for writing to it. `rest` has the bytes
+    /// that were already read, and `opened` is signalled when the link is up.
+    pub(super) fn serve(
+        &self,
+        stream: Stream,
+        rest: Vec<u8>,
+        id: StreamId,
+        opened: oneshot::Receiver<()>,
+        peer: Addr<Peer>,
+    ) -> Line {
+        let (frames, queue) = mpsc::channel(QUEUED_WRITES_MAX);
+        let (guard, dropped) = oneshot::channel();
+        let (stream, busy) = (stream.detach(), self.busy.clone());
+        self.arbiter.spawn_fn(move || {
+            actix_rt::spawn(async move {
+                let (open_reader, reader_opened) = oneshot::channel();
+                let served = match stream.and_then(DetachedStream::split) {
+                    Ok((reader, writer)) => tokio::select! {
+                        biased;
+                        () = read(reader, rest, id, reader_opened, peer.clone()) => Ok(()),
+                        written = write(&writer, queue, opened, open_reader, busy) => written,
+                        _ = dropped => Ok(()),
+                    },
+                    Err(error) => Err(error),
+                };
+                if let Err(error) = served {
+                    peer.do_send(Closed { stream: id, why: error.to_string() });
+                }
+            });
+        });
+        Line::Control { frames, _guard: guard }
+    }
+}
+
+/// Writes the Peer's frames until the Peer drops the line. Adds `Busy` packets once the link is up.
+async fn write(
+    writer: &Writer,
+    mut queue: mpsc::Receiver<Vec<u8>>,
+    mut opened: oneshot::Receiver<()>,
+    open_reader: oneshot::Sender<()>,
+    mut busy: watch::Receiver<()>,
+) -> io::Result<()> {
+    let mut busy_frame = Vec::new();
+    frame::push(&Packet::Busy, &mut busy_frame)
+        .map_err(|error| io::Error::other(error.to_string()))?;
+    let mut open_reader = Some(open_reader);
+    loop {
+        tokio::select! {
+            biased;
+            frames = queue.recv() => match frames {
+                Some(frames) => write_all(writer, &frames).await?,
+                None => return Ok(()),
+            },
+            up = &mut opened, if open_reader.is_some() => {
+                let (Ok(()), Some(open_reader)) = (up, open_reader.take()) else { return Ok(()) };
+                let _ = open_reader.send(());
+                busy.mark_unchanged();
+            }
+            Ok(()) = busy.changed(), if open_reader.is_none() => write_all(writer, &busy_frame).await?,
+        }
+    }
+}
+
+async fn write_all(writer: &Writer, mut bytes: &[u8]) -> io::Result<()> {
+    while !bytes.is_empty() {
+        std::future::poll_fn(|task| writer.poll_ready(task)).await?;
+        match writer.try_write(bytes) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(written) => bytes = &bytes[written..],
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}

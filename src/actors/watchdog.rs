@@ -1,0 +1,112 @@
+//! Samples a node's threads from the control thread, and reports when the node is busy.
+//!
+//! [`quorate_cluster::watchdog`] decides. A report goes to the other nodes over the control
+//! connections, which this thread serves too, and to this node's Buckets and Coordinator.
+
+use crate::actors::book::Book;
+use crate::actors::bucket::DiskBusy;
+use crate::metrics::LogCounts;
+use actix_rt::ArbiterHandle;
+use quorate_cluster::watchdog::{BusyCause, ThreadSample, Watchdog};
+use quorate_sys::clock::ThreadClock;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::sync::{oneshot, watch};
+use tokio::time::sleep;
+
+/// A stall is logged when it has lasted this long, in ms.
+const STALL_LOGGED_MS: u64 = 5_000;
+
+/// A thread that is sampled.
+struct Monitored {
+    arbiter: ArbiterHandle,
+    /// The pending probe. Its answer is the thread's clock.
+    probe: Option<oneshot::Receiver<ThreadClock>>,
+    clock: Option<ThreadClock>,
+    /// The thread's CPU time at the last sample.
+    cpu_ms: Option<u64>,
+    stalled_ms: u64,
+}
+
+impl Monitored {
+    fn new(arbiter: ArbiterHandle) -> Monitored {
+        let mut thread =
+            Monitored { arbiter, probe: None, clock: None, cpu_ms: None, stalled_ms: 0 };
+        thread.send_probe();
+        thread
+    }
+
+    fn send_probe(&mut self) {
+        if self.probe.is_some() {
+            return;
+        }
+        let (answer, probe) = oneshot::channel();
+        self.probe = Some(probe);
+        self.arbiter.spawn(async move {
+            // The task resumes after the thread has polled its sockets and timers.
+            tokio::task::yield_now().await;
+            let _ = answer.send(ThreadClock::current());
+        });
+    }
+
+    fn sample(&mut self, period_ms: u64) -> ThreadSample {
+        if let Some(Ok(clock)) = self.probe.as_mut().map(oneshot::Receiver::try_recv) {
+            (self.probe, self.clock) = (None, Some(clock));
+        }
+        let before = std::mem::replace(&mut self.cpu_ms, self.clock.and_then(ThreadClock::ms));
+        self.stalled_ms = if self.probe.is_some() { self.stalled_ms + period_ms } else { 0 };
+        match self.probe {
+            None => ThreadSample::Responsive,
+            Some(_) if self.cpu_ms > before => ThreadSample::Running,
+            Some(_) => ThreadSample::Blocked,
+        }
+    }
+}
+
+/// Samples the worker threads and the log's thread until the process exits. Signals `busy` once per
+/// period while the node is busy.
+pub async fn run(
+    book: Arc<Book>,
+    workers: Vec<ArbiterHandle>,
+    log: ArbiterHandle,
+    log_counts: Arc<LogCounts>,
+    election_timeout: Duration,
+    busy: watch::Sender<()>,
+) {
+    let mut watchdog = Watchdog::new(workers.len(), election_timeout.as_millis() as u64);
+    let period_ms = watchdog.period_ms();
+    let mut workers: Vec<Monitored> = workers.into_iter().map(Monitored::new).collect();
+    let mut log = Monitored::new(log);
+    let mut samples = Vec::new();
+    loop {
+        sleep(Duration::from_millis(period_ms)).await;
+        samples.clear();
+        for (number, worker) in workers.iter_mut().enumerate() {
+            let sample = worker.sample(period_ms);
+            if (STALL_LOGGED_MS..STALL_LOGGED_MS + period_ms).contains(&worker.stalled_ms) {
+                let cause = match sample {
+                    ThreadSample::Blocked => "it is blocked",
+                    _ => "it is running a long command, see SLOWLOG afterwards",
+                };
+                let stalled_ms = worker.stalled_ms;
+                log::warn!(target: "node", "worker thread {number} has not responded for {stalled_ms} ms: {cause}");
+            }
+            samples.push(sample);
+            worker.send_probe();
+        }
+        watchdog.large_write(log_counts.large_write.swap(0, Ordering::Relaxed));
+        let cause = watchdog.sample(&samples, log.sample(period_ms));
+        if watchdog.watches_log() {
+            log.send_probe();
+        }
+        if cause.is_some() {
+            busy.send_replace(());
+            book.tell_busy(book.node);
+        }
+        if cause == Some(BusyCause::Disk) {
+            // A stalled Bucket's mailbox must not grow, and its timers are not running.
+            book.buckets.iter().for_each(|bucket| drop(bucket.try_send(DiskBusy)));
+        }
+    }
+}

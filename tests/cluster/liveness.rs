@@ -1,0 +1,77 @@
+//! A busy node keeps its leaderships, whatever code it is running. A hung node loses them.
+
+use crate::harness::{Cluster, PATIENCE, dial, eventually, expect};
+use std::io::Write;
+use std::net::TcpStream;
+use std::process::Command;
+
+/// Starts three nodes with `liveness.c` preloaded.
+fn start() -> Cluster {
+    let mut cluster = Cluster::new(3);
+    let source = cluster.write("liveness.c", include_str!("liveness.c"));
+    let library = source.with_extension("so");
+    let mut compiler = Command::new("cc");
+    let built = compiler.args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
+    assert!(built.expect("a C compiler").success());
+    for id in cluster.ids() {
+        cluster.spawn_by(id, |command| {
+            command.env("LD_PRELOAD", &library);
+        });
+    }
+    cluster.start_all();
+    cluster
+}
+
+/// Returns one connection to each of a node's two worker threads.
+fn connect_to_each_worker(cluster: &Cluster, id: u16) -> [TcpStream; 2] {
+    [(); 2].map(|()| {
+        let mut stream = dial(cluster.ports(id).client);
+        stream.write_all(b"PING\r\n").unwrap();
+        expect(&mut stream, "+PONG\r\n");
+        stream
+    })
+}
+
+/// Writes to every partition, and then returns the partitions' terms.
+fn terms(cluster: &Cluster) -> Vec<u64> {
+    let keys = cluster.keys_everywhere("term", 20);
+    eventually("all partitions take writes", PATIENCE, || {
+        cluster.connect(1).mset_all(&keys, "x").ok()
+    });
+    let status = cluster.status(1).expect("a status");
+    let replicas = status["replicas"].as_array().expect("replicas");
+    replicas.iter().map(|one| one["term"].as_u64().expect("a term")).collect()
+}
+
+#[test]
+fn a_long_computation_on_any_worker_deposes_no_leader() {
+    let cluster = start();
+    let before = terms(&cluster);
+    for mut stream in connect_to_each_worker(&cluster, 2) {
+        stream.write_all(b"ECHO spin\r\n").unwrap();
+        expect(&mut stream, "$4\r\nspin\r\n");
+    }
+    assert_eq!(terms(&cluster), before);
+}
+
+#[test]
+fn a_large_value_on_slow_disks_deposes_no_leader() {
+    let cluster = start();
+    let before = terms(&cluster);
+    let (key, value) = (cluster.key_led_by(2, "large"), "v".repeat(24 << 20));
+    assert_eq!(cluster.connect(1).say(&format!("SET {key} {value}")), "OK");
+    assert_eq!(terms(&cluster), before);
+}
+
+#[test]
+fn a_node_whose_workers_hang_is_replaced() {
+    let cluster = start();
+    let key = cluster.key_led_by(2, "hung");
+    let mut streams = connect_to_each_worker(&cluster, 2);
+    streams.iter_mut().for_each(|stream| stream.write_all(b"ECHO hang\r\n").unwrap());
+    cluster.wait_log(1, &["node 2 does not answer"]);
+    let mut client = cluster.connect(1);
+    eventually("another node takes the write", PATIENCE, || {
+        (client.say(&format!("SET {key} x")) == "OK").then_some(())
+    });
+}
