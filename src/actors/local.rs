@@ -49,12 +49,15 @@ use quorate_acl::users::Users;
 use quorate_base::ids::{Millis, Now, PartitionId};
 use quorate_cluster::barrier::Standing;
 use quorate_cluster::slots::Atlas;
+use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::client::Client;
 use quorate_commands::facts::Facts;
 use quorate_commands::node_query::{NodeAnswer, Question};
 use quorate_commands::settings::Settings;
+use quorate_commands::spec::{STREAM_BLOCKS, Spec};
 use quorate_config::Limits;
 use quorate_scripting::ScriptLimits;
+use quorate_store::stream::BlockSize;
 use quorate_store::tables::KeyHasher;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -175,6 +178,7 @@ struct Thresholds {
     spike: Option<u64>,
     idle: Duration,
     memory: usize,
+    stream_block: BlockSize,
 }
 
 impl Local {
@@ -378,6 +382,12 @@ impl Local {
         self.thresholds.get().memory
     }
 
+    /// Returns the command with this node's block size for streams added, if the command needs it.
+    pub fn with_block_size(&self, spec: &Spec, argv: Argv<'_>) -> Option<ArgvBuf> {
+        let size = self.thresholds.get().stream_block;
+        (spec.flags & STREAM_BLOCKS != 0).then(|| quorate_commands::with_block_size(argv, size))?
+    }
+
     /// Whether the node's tables have reached their limit.
     #[inline]
     pub fn is_full(&self) -> bool {
@@ -439,6 +449,7 @@ impl Thresholds {
             spike: (spike > 0).then_some(spike as u64 * 1000),
             idle,
             memory: settings.size("maxmemory"),
+            stream_block: settings.collections().stream_block(),
         }
     }
 }

@@ -48,7 +48,9 @@ use quorate_commands::pubsub::{self, PubSubCall};
 use quorate_commands::reply::Reply;
 use quorate_commands::scan::Walk;
 use quorate_commands::scripts::ScriptCommand;
-use quorate_commands::spec::{self, ADMIN, BLOCKING, KEY, LOADING, NO_AUTH, Run, Spec, WRITE};
+use quorate_commands::spec::{
+    self, ADMIN, BLOCKING, KEY, LOADING, NO_AUTH, Run, STREAM_BLOCKS, Spec, WRITE,
+};
 use quorate_commands::tracking::visit_keys_read;
 use quorate_commands::transaction::{Queue, Script, Watching};
 use quorate_config::Encryption;
@@ -624,11 +626,21 @@ fn request(
     }
     let client = &mut state.client;
     let place = place(client, local);
-    if spec.flags & BLOCKING != 0
-        && let Some((call, ms)) = BlockedCall::new(spec, argv, &place)
-    {
-        state.entry.login.ongoing.replace(argv.from(0).collect());
-        return Some(Next::Block(call, ms));
+    // One test for both flags keeps the path of other commands short.
+    if spec.flags & (BLOCKING | STREAM_BLOCKS) != 0 {
+        if spec.flags & BLOCKING != 0
+            && let Some((call, ms)) = BlockedCall::new(spec, argv, &place)
+        {
+            state.entry.login.ongoing.replace(argv.from(0).collect());
+            return Some(Next::Block(call, ms));
+        }
+        if let Some(sized) = local.with_block_size(spec, argv)
+            && let Some(head) = plan::route_one(spec, argv, &place)
+        {
+            gathered.flight.op(local.route(head.partition), head, sized.argv().from(1));
+            local.counters.borrow_mut().writes += 1;
+            return None;
+        }
     }
     let one = match plan::route_one(spec, argv, &place) {
         Some(head) => head,

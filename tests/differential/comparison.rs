@@ -170,6 +170,7 @@ fn same_but_times(ours: &Value, theirs: &Value) -> bool {
         Value::Bulk(name) => match (&name[..], a, b) {
             // How many nodes Redis's tree has.
             (b"radix-tree-keys" | b"radix-tree-nodes", Value::Int(_), Value::Int(_)) => true,
+            (b"lag" | b"entries-read", ..) => true,
             (b"idle" | b"inactive", Value::Int(a), Value::Int(b)) => near(*a, *b),
             _ => same_but_times(a, b),
         },

@@ -28,7 +28,8 @@ pub enum Compare {
     Taken,
     /// The elements that a walk with a cursor comes to until its end.
     Walk,
-    /// The same but for moments and durations in it, and for how Redis lays out its streams.
+    /// The same but for moments and durations in it, for how Redis lays out its streams, and for
+    /// the progress counters of consumer groups.
     Times,
     /// Descriptions of commands, but for their tips and subcommands.
     Tips,
@@ -130,7 +131,12 @@ pub const DIFFERENCES: &[Difference] = &[
     ),
     row(&["xadd", ANY, "*"], Compare::Shape, CLOCK),
     row(&["xpending"], Compare::Times, CLOCK),
-    row(&["xinfo"], Compare::Times, CLOCK),
+    row(
+        &["xinfo"],
+        Compare::Times,
+        "the two servers are asked a moment apart; `lag` and `entries-read` follow Redis 8, because \
+         Redis 7.0 miscounts them after entries are trimmed or deleted",
+    ),
     row(&["dump"], Compare::Shape, "payloads have a format of our own"),
     row(&["memory", "stats"], Compare::Shape, SELF),
     row(&["memory", "doctor"], Compare::Shape, SELF),

@@ -76,6 +76,7 @@ use quorate_txn::coordinator::GATHERED_KEYS_MAX;
 use reply::Reply;
 use spec::{CommandGroup, Run, Spec};
 use std::borrow::Cow;
+pub use streams::with_block_size;
 
 /// The longest value, as Redis's `proto-max-bulk-len` has it.
 pub(crate) const VALUE_BYTES_MAX: usize = 512 << 20;

@@ -161,6 +161,9 @@ pub(crate) const SKIP_MONITOR: Flags = 1 << 24;
 /// May be given no keys at all.
 pub(crate) const NO_MANDATORY_KEYS: Flags = 1 << 25;
 
+/// Depends on the block size of streams: see [`with_block_size`](crate::with_block_size). Not shown as a flag.
+pub const STREAM_BLOCKS: Flags = 1 << 30;
+
 /// The flags that `COMMAND` shows, in its order.
 const FLAG_NAMES: [(Flags, &str); 17] = [
     (WRITE, "write"),

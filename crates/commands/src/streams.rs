@@ -2,22 +2,23 @@
 //! streams is in [`read`], consumer groups in [`groups`], and what is told of a stream in [`info`].
 //!
 //! An id that a client leaves to the server comes from the stamp of the operation, so it is the same on
-//! every replica.
+//! every replica. The same goes for the size of blocks, which the operation carries ([`with_block_size`]).
 
 mod groups;
 mod info;
 pub(super) mod read;
 
+use super::argv::{Argv, ArgvBuf};
 use super::reply::Reply;
 use super::spec::{
     ANSWERS_VALUES, BLOCKING, CommandGroup, DENYOOM, Doc, FAST, KEY, Keys, LOADING, MOVABLE_KEYS,
-    NO_KEYS, READONLY, Run, STALE, Spec, Split, WRITE, data, reaching,
+    NO_KEYS, READONLY, Run, STALE, STREAM_BLOCKS, Spec, Split, WRITE, data, reaching,
 };
 use super::{Answer, Call, CommandError, NOT_AN_INTEGER, SYNTAX, fallible, wrong_arity_text};
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
-use quorate_store::stream::{EntryId, EntryLog, StreamEntry, Trim};
+use quorate_store::stream::{BlockSize, EntryId, EntryLog, StreamEntry, Trim};
 
 const fn doc(
     since: &'static str,
@@ -37,7 +38,7 @@ const READS: u32 = BLOCKING | MOVABLE_KEYS | ANSWERS_VALUES;
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "xack", arity: -4, flags: WRITE | FAST, keys: KEY, run: data(304, fallible!(groups::xack), Split::Single),
         doc: doc("5.0.0", "O(N) with N the number of ids", "Has entries no longer pending in a group.", "key group id [id ...]") },
-    Spec { name: "xadd", arity: -5, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(290, fallible!(xadd), Split::Single),
+    Spec { name: "xadd", arity: -5, flags: WRITE | DENYOOM | FAST | STREAM_BLOCKS, keys: KEY, run: data(290, fallible!(xadd), Split::Single),
         doc: doc("5.0.0", "O(1), and O(N) with N the number of entries that are trimmed", "Adds an entry to a stream.",
             "key [NOMKSTREAM] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]") },
     Spec { name: "xautoclaim", arity: -6, flags: WRITE | FAST | ANSWERS_VALUES, keys: KEY, run: data(306, fallible!(groups::xautoclaim), Split::Single),
@@ -68,7 +69,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("5.0.0", "O(log(N)+M) with N the number of entries and M that of those returned", "Reads the entries between two ids, the last one first.", "key end start [COUNT count]") },
     Spec { name: "xsetid", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(297, fallible!(xsetid), Split::Single),
         doc: doc("5.0.0", "O(1)", "Sets what a stream remembers of its entries.", "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]") },
-    Spec { name: "xtrim", arity: -4, flags: WRITE, keys: KEY, run: data(296, fallible!(xtrim), Split::Single),
+    Spec { name: "xtrim", arity: -4, flags: WRITE | STREAM_BLOCKS, keys: KEY, run: data(296, fallible!(xtrim), Split::Single),
         doc: doc("5.0.0", "O(N) with N the number of entries that are trimmed", "Removes the oldest entries of a stream.", "key <MAXLEN | MINID> [= | ~] threshold [LIMIT count]") },
 ];
 
@@ -274,8 +275,8 @@ impl Trimming {
 }
 
 /// The options of `XADD` and `XTRIM`.
-#[derive(Default)]
 struct AddOptions {
+    block: BlockSize,
     trimming: Option<Trimming>,
     /// No stream is made.
     only_old: bool,
@@ -283,11 +284,42 @@ struct AddOptions {
     id: usize,
 }
 
-/// So many entries are trimmed at most by whole blocks, unless the client says how many.
-const TRIMMED_MAX: u64 = 10_000;
+/// Approximate trimming without `LIMIT` removes at most the entries of this many full blocks.
+const TRIMMED_BLOCKS_MAX: u64 = 100;
+
+/// The option of `XADD` and `XTRIM` that carries the block size: `NODESIZE entries bytes`.
+const NODE_SIZE: &[u8] = b"nodesize";
+
+/// Returns an `XADD` or `XTRIM` with the option `NODESIZE` added, or `None` if `size` is the default.
+///
+/// Approximate trimming removes whole blocks, so all replicas need the same block boundaries. Their
+/// `stream-node-max-*` settings may differ. The node that receives the command therefore puts its own
+/// settings into the arguments, and replicas use only the arguments.
+pub fn with_block_size(argv: Argv<'_>, size: BlockSize) -> Option<ArgvBuf> {
+    if size == BlockSize::MAX {
+        return None;
+    }
+    let (entries, bytes) = (size.entries.to_string(), size.bytes.to_string());
+    let head = [argv.name(), argv.get(1), NODE_SIZE, entries.as_bytes(), bytes.as_bytes()];
+    let mut sized: ArgvBuf = head.into_iter().collect();
+    argv.from(2).for_each(|word| sized.push(word));
+    Some(sized)
+}
+
+/// The longest name of a group or consumer. The encoding of a stream repeats a group's name for each
+/// consumer, so without a limit a small stream could exceed the size of a snapshot block.
+pub(super) const NAME_BYTES_MAX: usize = 1024;
+
+/// Returns the name of a group or consumer that may be created, or an error if the name is too long.
+fn checked_name(name: &[u8]) -> Result<&[u8], &'static str> {
+    match name.len() {
+        ..=NAME_BYTES_MAX => Ok(name),
+        _ => Err("ERR the name of a consumer group or consumer is limited to 1024 bytes"),
+    }
+}
 
 fn add_options(args: Args<'_>, adds: bool) -> Result<AddOptions, &'static str> {
-    let mut options = AddOptions::default();
+    let mut options = AddOptions { block: BlockSize::MAX, trimming: None, only_old: false, id: 0 };
     let mut limit = None;
     let mut at = 1;
     while at < args.len() {
@@ -317,6 +349,9 @@ fn add_options(args: Args<'_>, adds: bool) -> Result<AddOptions, &'static str> {
             let most = u64::try_from(integer(args.get(at + 1))?);
             limit = Some(most.map_err(|_| "ERR The LIMIT argument must be >= 0.")?);
             at += 2;
+        } else if is(NODE_SIZE) && left > 1 {
+            options.block = BlockSize::new(count(args.get(at + 1))?, count(args.get(at + 2))?);
+            at += 3;
         } else if adds && is(b"nomkstream") {
             options.only_old = true;
             at += 1;
@@ -340,7 +375,7 @@ fn add_options(args: Args<'_>, adds: bool) -> Result<AddOptions, &'static str> {
         }
         (trimming, limit) => {
             if let Some(trimming) = trimming.as_mut().filter(|trimming| !trimming.exact) {
-                trimming.limit = limit.unwrap_or(TRIMMED_MAX);
+                trimming.limit = limit.unwrap_or(TRIMMED_BLOCKS_MAX * options.block.entries as u64);
             }
             Ok(options)
         }
@@ -388,7 +423,7 @@ fn xadd(call: &mut Call<'_>) -> Answer {
         };
         let Some(id) = id.filter(|id| *id > last) else { return Err(TOO_SMALL) };
         let log = stream.make().log_mut();
-        log.append(id, fields);
+        log.append_in_blocks_of(options.block, id, fields);
         if let Some(trimming) = options.trimming {
             trimming.trim(log);
         }

@@ -13,8 +13,8 @@ use super::argv::Argv;
 use super::effects::{self, EFFECT, GROWING_EFFECT};
 use super::plan::{self, Placing, Plan};
 use super::reply::Reply;
-use super::spec::{DENYOOM, STRETCHES, Spec};
-use super::{Redis, refusal_text};
+use super::spec::{DENYOOM, STREAM_BLOCKS, STRETCHES, Spec};
+use super::{Redis, refusal_text, with_block_size};
 use hashbrown::HashTable;
 use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex};
 use quorate_batch::machine::{Effort, Machine, Scope};
@@ -154,7 +154,14 @@ impl Workspace {
             }
         }
         let mut command = std::mem::take(&mut self.command);
-        command.push(one.unwrap_or_else(|| place.head_of(spec, &data, argv)), argv.from(1));
+        let head = one.unwrap_or_else(|| place.head_of(spec, &data, argv));
+        if spec.flags & STREAM_BLOCKS != 0
+            && let Some(sized) = with_block_size(argv, self.scratch.thresholds().stream_block())
+        {
+            command.push(head, sized.argv().from(1));
+        } else {
+            command.push(head, argv.from(1));
+        }
         let op = command.op(0);
         let executed = match one {
             Some(_) => self.execute_one(spec, &op, source, reply),

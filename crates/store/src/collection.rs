@@ -6,6 +6,7 @@
 //! its like) edit drafts; [`Tables::edit`](super::tables::Tables::edit) hands them out.
 
 use crate::large::Large;
+use crate::stream::BlockSize;
 use crate::tables::KeyHasher;
 use crate::value::{Encoding, ValueType, WrongType};
 use quorate_base::ids::Millis;
@@ -25,10 +26,17 @@ pub struct Thresholds {
     pub sorted_set_entries: usize,
     /// `zset-max-listpack-value`: bytes of a member.
     pub sorted_set_value: usize,
-    /// `stream-node-max-bytes`: of a block in a stream's payload; 0 is no limit.
+    /// `stream-node-max-bytes`: of a block in a stream; 0 is no limit.
     pub stream_block_bytes: usize,
-    /// `stream-node-max-entries`: of a block in a stream's payload; 0 is no limit.
+    /// `stream-node-max-entries`: of a block in a stream; 0 is no limit.
     pub stream_block_entries: usize,
+}
+
+impl Thresholds {
+    /// Returns the size of new blocks in streams.
+    pub fn stream_block(&self) -> BlockSize {
+        BlockSize::new(self.stream_block_entries, self.stream_block_bytes)
+    }
 }
 
 impl Default for Thresholds {

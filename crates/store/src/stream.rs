@@ -25,6 +25,7 @@ mod map;
 mod piece;
 mod tree;
 
+pub use block::BlockSize;
 pub use edit::StreamMut;
 pub use group::{
     ConsumerGroup, ConsumerNumber, ConsumerRef, Delivery, GroupMut, GroupRef, PendingEntry,
@@ -38,6 +39,15 @@ use std::fmt;
 
 /// Blocks that [`Stream::shrink`] frees at a time.
 const SHRINK_BLOCKS: usize = 64;
+
+/// The largest value of a stream's counters. Replies and Redis payloads hold them as signed integers.
+pub const COUNTER_MAX: u64 = i64::MAX as u64;
+
+/// Returns `counter + 1`, saturating at [`COUNTER_MAX`].
+#[inline]
+pub fn increment(counter: u64) -> u64 {
+    counter.min(COUNTER_MAX - 1) + 1
+}
 
 /// The id of an entry: a time in milliseconds, and a number among the entries of that time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -183,6 +183,8 @@ pub(super) fn enqueue(
     } else if keys.any(|length| length > key_max) {
         Err(format!("ERR key is longer than {key_max} bytes"))
     } else {
+        let sized = local.with_block_size(spec, argv);
+        let argv = sized.as_ref().map_or(argv, |sized| sized.argv());
         queue.push(spec, argv, local.setup.limits.transaction)
     };
     match queued {

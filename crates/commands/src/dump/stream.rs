@@ -14,6 +14,7 @@ use super::code;
 use super::listpack::{Listpack, ListpackEntries};
 use super::payload::{PayloadReader, PayloadWriter};
 use super::strings::Strings;
+use crate::streams::NAME_BYTES_MAX;
 use quorate_base::ids::Millis;
 use quorate_store::collection::Thresholds;
 use quorate_store::packed::Element;
@@ -292,7 +293,8 @@ pub(super) fn read_stream(
         stream.added = payload.length()?;
     }
     let last = stream.entries.last().map_or(EntryId::MIN, |entry| entry.0);
-    let told = counted && last <= stream.last && stream.max_deleted <= stream.last;
+    // `max_deleted` may exceed `last`: XSETID can lower the last id after an XDEL.
+    let told = counted && last <= stream.last;
     if !told || stream.added < entries || i64::try_from(stream.added).is_err() {
         return None;
     }
@@ -312,12 +314,16 @@ fn read_moment(payload: &mut PayloadReader<'_>) -> Option<u64> {
     Some(u64::try_from(i64::from_le_bytes(payload.array()?)).unwrap_or(0))
 }
 
+fn read_name(payload: &mut PayloadReader<'_>) -> Option<Vec<u8>> {
+    Some(payload.string().filter(|name| name.len() <= NAME_BYTES_MAX)?.into_owned())
+}
+
 fn read_group(
     payload: &mut PayloadReader<'_>,
     layout: StreamLayout,
     stream: &DumpedStream,
 ) -> Option<DumpedGroup> {
-    let name = payload.string()?.into_owned();
+    let name = read_name(payload)?;
     let last = read_id(payload)?;
     let read = match layout {
         StreamLayout::First => stream.entries_up_to(last),
@@ -337,7 +343,7 @@ fn read_group(
     }
     let mut consumers = Vec::new();
     for consumer in 0..payload.count(10)? {
-        let name = payload.string()?.into_owned();
+        let name = read_name(payload)?;
         let seen = read_moment(payload)?;
         if layout == StreamLayout::Active {
             // When it was given something last, which is not kept.

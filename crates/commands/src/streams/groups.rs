@@ -1,15 +1,17 @@
 //! Consumer groups: `XGROUP`, and what becomes of entries that are delivered and not acknowledged.
 
 use super::{
-    Answer, Call, CommandError, SYNTAX, count, integer, no_group, parse_any_id, parse_end,
-    parse_id, parse_ids, parse_start, put_entry, put_id,
+    Answer, Call, CommandError, SYNTAX, checked_name, count, integer, no_group, parse_any_id,
+    parse_end, parse_id, parse_ids, parse_start, put_entry, put_id,
 };
 use crate::argv::Argv;
 use crate::client::{Client, Then};
 use crate::facts::Facts;
 use crate::reply::Reply;
 use quorate_base::ids::Millis;
-use quorate_store::stream::{Delivery, EntryId, GroupMut, GroupRef, PendingEntry, idle};
+use quorate_store::stream::{
+    Delivery, EntryId, EntryLog, GroupMut, GroupRef, PendingEntry, idle, increment,
+};
 use quorate_store::tables::KeyRef;
 
 const NO_KEY: &str = "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you \
@@ -64,9 +66,15 @@ fn options(call: &Call<'_>, creates: bool) -> Result<(bool, Option<u64>), Comman
     Ok((makes, read))
 }
 
+/// Caps `ENTRIESREAD` at the number of entries ever added, as Redis 8 does.
+fn at_most_added(read: Option<u64>, log: &EntryLog) -> Option<u64> {
+    read.map(|read| read.min(log.added()))
+}
+
 pub(super) fn create(call: &mut Call<'_>) -> Answer {
     let (makes, read) = options(call, true)?;
     let (args, key) = (call.args, key_of(call));
+    checked_name(args.get(2))?;
     call.tables.edit_stream(key, |stream| {
         if stream.get().is_none() && !makes {
             return Err(NO_KEY.into());
@@ -78,7 +86,8 @@ pub(super) fn create(call: &mut Call<'_>) -> Answer {
         if stream.get().is_some_and(|stream| stream.group(args.get(2)).is_some()) {
             return Err(CommandError::from("BUSYGROUP Consumer Group name already exists"));
         }
-        stream.make().create_group(args.get(2), last, read);
+        let stream = stream.make();
+        stream.create_group(args.get(2), last, at_most_added(read, stream.log()));
         Ok(())
     })??;
     call.reply.ok();
@@ -111,7 +120,7 @@ pub(super) fn set_id(call: &mut Call<'_>) -> Answer {
             b"$" => group.log.last_id(),
             word => parse_any_id(word, 0)?,
         };
-        group.set_last(last, read);
+        group.set_last(last, at_most_added(read, group.log));
         Ok::<(), CommandError>(())
     })??;
     call.reply.ok();
@@ -129,7 +138,7 @@ pub(super) fn destroy(call: &mut Call<'_>) -> Answer {
 }
 
 pub(super) fn create_consumer(call: &mut Call<'_>) -> Answer {
-    let (name, now) = (call.args.get(3), call.now);
+    let (name, now) = (checked_name(call.args.get(3))?, call.now);
     let (_, new) = edit(call, |group| group.add_consumer(name, now))?;
     call.reply.int(i64::from(new));
     Ok(())
@@ -200,7 +209,7 @@ impl ClaimOptions {
         group.see(consumer, now);
         // One that is forced to be pending counts as delivered once by then.
         let before = delivery.map_or(1, |delivery| delivery.count);
-        let again = before.wrapping_add(u64::from(!self.just_id));
+        let again = if self.just_id { before } else { increment(before) };
         let count = self.count.unwrap_or(again);
         group.deliver(id, Delivery { consumer, time: self.time, count });
         match self.just_id {
@@ -221,6 +230,7 @@ pub(super) fn xclaim(call: &mut Call<'_>) -> Answer {
     if call.tables.stream(key)?.and_then(|stream| stream.group(name)).is_none() {
         return Err(unknown_key_or_group(key.name, name));
     }
+    checked_name(args.get(2))?;
     let min_idle = min_idle(args.get(3), "ERR Invalid min-idle-time argument for XCLAIM")?;
     // What is no id is an option.
     let ids: Vec<EntryId> = args.iter().skip(4).map_while(|id| parse_id(id, 0).ok()).collect();
@@ -310,6 +320,7 @@ pub(super) fn xautoclaim(call: &mut Call<'_>) -> Answer {
     let (args, key, now) = (call.args, call.key(), call.now);
     let name = args.get(1);
     let min_idle = min_idle(args.get(3), "ERR Invalid min-idle-time argument for XAUTOCLAIM")?;
+    checked_name(args.get(2))?;
     let start = parse_start(args.get(4))?;
     let mut options = ClaimOptions { min_idle, just_id: false, time: now, count: None };
     let mut most = 100;

@@ -119,20 +119,15 @@ fn show_consumer(consumer: &ConsumerRef<'_>, most: usize, reply: &mut Reply<'_>)
 /// How many entries a group has read, and how many are left, as far as that can be told.
 fn put_progress(log: &EntryLog, group: &GroupRef<'_>, reply: &mut Reply<'_>) {
     let facts = group.facts();
-    let read = match facts.read {
-        _ if log.added() == 0 => Some(0),
-        Some(read) if !log.has_gap_from(facts.last) => Some(read),
-        _ => log.count_up_to(facts.last),
-    };
-    let mut put = |name: &[u8], number: Option<u64>| {
+    let mut put = |name: &[u8], number: Option<i64>| {
         reply.bulk(name);
         match number {
-            Some(number) => reply.int(number as i64),
+            Some(number) => reply.int(number),
             None => reply.nil(),
         }
     };
-    put(b"entries-read", facts.read);
-    put(b"lag", read.map(|read| log.added().wrapping_sub(read)));
+    put(b"entries-read", facts.read.map(|read| read as i64));
+    put(b"lag", log.lag(facts));
 }
 
 pub(super) fn groups(call: &mut Call<'_>) -> Answer {

@@ -9,14 +9,14 @@
 //!
 //! [`Split::Streams`]: crate::spec::Split::Streams
 
-use super::{Answer, Call, CommandError, all_if_zero, count, no_group, parse_id};
+use super::{Answer, Call, CommandError, all_if_zero, checked_name, count, no_group, parse_id};
 use super::{put_entries, put_entry, put_id};
 use crate::SYNTAX;
 use crate::argv::Argv;
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
-use quorate_store::stream::{Delivery, EntryId, EntryLog, PendingEntry, Stream};
+use quorate_store::stream::{Delivery, EntryId, EntryLog, PendingEntry, Stream, increment};
 use quorate_store::tables::KeyRef;
 
 /// What `XREAD` and `XREADGROUP` ask for.
@@ -118,7 +118,7 @@ impl<'a> StreamsAsked<'a> {
                         return Err("ERR The GROUP option is only supported by XREADGROUP. You \
                                     called XREAD instead.");
                     }
-                    asked.group = Some((words.word(at + 1), words.word(at + 2)));
+                    asked.group = Some((words.word(at + 1), checked_name(words.word(at + 2))?));
                     3
                 }
                 () if is(b"noack") => {
@@ -321,7 +321,7 @@ fn read_group(
                             reply.nil_array();
                             continue;
                         };
-                        let count = delivery.count.wrapping_add(1);
+                        let count = increment(delivery.count);
                         group.deliver(id, Delivery { time: now, count, ..delivery });
                         put_entry(reply, entry);
                     }

@@ -31,6 +31,26 @@ const BYTES_MAX: usize = 4096;
 /// Names that take more than this are written with each entry.
 const NAMES_MAX: usize = 1024;
 
+/// The size at which a block is full, so that the next entry starts a new block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BlockSize {
+    /// The number of entries, including deleted ones.
+    pub entries: usize,
+    /// The number of bytes.
+    pub bytes: usize,
+}
+
+impl BlockSize {
+    /// The default size, which is also the largest.
+    pub const MAX: BlockSize = BlockSize { entries: ENTRIES_MAX as usize, bytes: BYTES_MAX };
+
+    /// Returns the size for these limits, capped at [`BlockSize::MAX`]. A limit of 0 means the maximum.
+    pub fn new(entries: usize, bytes: usize) -> BlockSize {
+        let cap = |limit: usize, max: usize| if limit == 0 { max } else { limit.min(max) };
+        BlockSize { entries: cap(entries, Self::MAX.entries), bytes: cap(bytes, Self::MAX.bytes) }
+    }
+}
+
 /// The entries of a block.
 #[derive(Clone)]
 pub(super) struct EntryBlock {
@@ -76,9 +96,11 @@ impl EntryBlock {
         &mut self,
         id: EntryId,
         fields: impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone,
+        full: BlockSize,
     ) -> bool {
         let size: usize = fields.clone().map(|(name, value)| name.len() + value.len()).sum();
-        if self.live + self.removed >= ENTRIES_MAX || self.bytes.len() + size >= BYTES_MAX {
+        let taken = usize::from(self.live + self.removed);
+        if taken >= full.entries || self.bytes.len() + size >= full.bytes {
             self.bytes.shrink_to_fit();
             return false;
         }

@@ -1,11 +1,11 @@
 //! Groups of consumers: what they were delivered, and what they have not acknowledged yet.
 //!
-//! Groups and consumers have numbers, which are never given again. A pending entry is noted twice: for
+//! Groups and consumers have numbers, which clients never see. A pending entry is noted twice: for
 //! its group, with what is known of its delivery, and for its consumer.
 
 use super::map::SharedMap;
 use super::tree::Probe;
-use super::{EntryId, EntryLog};
+use super::{EntryId, EntryLog, increment};
 use quorate_base::ids::Millis;
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -81,8 +81,8 @@ pub(super) struct Groups {
     pub(super) numbers: SharedMap<(u64, Name), u64>,
     pub(super) pending: SharedMap<(u64, EntryId), Delivery>,
     owned: SharedMap<(u64, EntryId), ()>,
-    /// The last number that was given to a group or a consumer.
-    pub(super) last_number: u64,
+    /// The number of the newest group. It is not persisted: decoding renumbers the groups.
+    last_group: u64,
     /// The memory of names.
     names: usize,
 }
@@ -93,11 +93,6 @@ fn name_bytes(name: &[u8]) -> usize {
 }
 
 impl Groups {
-    /// No groups, of a stream that has given so many numbers.
-    pub(super) fn numbered_from(last_number: u64) -> Groups {
-        Groups { last_number, ..Groups::default() }
-    }
-
     pub(super) fn len(&self) -> usize {
         self.groups.len()
     }
@@ -120,15 +115,18 @@ impl Groups {
         if self.groups.get(&name).is_some() {
             return false;
         }
-        self.last_number += 1;
-        let number = self.last_number;
-        self.add_group(name.into(), ConsumerGroup { number, last, read, pending: 0, consumers: 0 });
+        self.last_group += 1;
+        let group = ConsumerGroup { number: self.last_group, last, read, pending: 0, consumers: 0 };
+        self.names += name_bytes(name);
+        self.groups.insert(name.into(), group);
         true
     }
 
-    pub(super) fn add_group(&mut self, name: Name, group: ConsumerGroup) {
-        self.names += name_bytes(&name);
-        self.groups.insert(name, group);
+    /// Returns a number that no consumer has. A decoded stream may already use `u64::MAX`.
+    fn unused_consumer_number(&self) -> u64 {
+        let last = self.consumers.last().map_or(0, |(number, _)| *number);
+        let first_gap = || (1..last).find(|number| self.consumers.get(number).is_none());
+        last.checked_add(1).or_else(first_gap).unwrap_or(0)
     }
 
     pub(super) fn destroy(&mut self, name: &[u8]) -> bool {
@@ -355,10 +353,12 @@ impl GroupMut<'_> {
         if id <= self.group.last {
             return;
         }
+        // The counter stays valid unless entries after the last delivered one were trimmed or deleted.
+        let last = self.group.last;
+        let is_contiguous =
+            !self.log.has_gap_from(last) && self.log.first().is_some_and(|first| first.id <= last);
         self.group.read = match self.group.read {
-            // No entry between this one and the end was removed, so that counting goes on.
-            Some(read) if !self.log.has_gap_from(id) => Some(read.wrapping_add(1)),
-            read if self.log.added() == 0 => read,
+            Some(read) if is_contiguous => Some(increment(read)),
             _ => self.log.count_up_to(id),
         };
         self.group.last = id;
@@ -374,8 +374,7 @@ impl GroupMut<'_> {
         if let Some(number) = self.consumer(name) {
             return (number, false);
         }
-        self.groups.last_number += 1;
-        let number = self.groups.last_number;
+        let number = self.groups.unused_consumer_number();
         let (group, name) = (self.name.clone(), name.into());
         let consumer = Consumer { group, name, seen: now, pending: 0 };
         self.groups.add_consumer(self.group.number, number, consumer);

@@ -1,8 +1,8 @@
 //! The entries of a stream.
 
-use super::block::{BlockEntries, EntryBlock};
+use super::block::{BlockEntries, BlockSize, EntryBlock};
 use super::tree::SharedTree;
-use super::{EntryId, StreamEntry};
+use super::{COUNTER_MAX, ConsumerGroup, EntryId, StreamEntry, increment};
 
 /// The entries, and what is remembered of those that were there.
 #[derive(Clone, Default)]
@@ -70,7 +70,7 @@ impl EntryLog {
     pub fn set_ids(&mut self, last: EntryId, removed: EntryId, added: u64) {
         self.last = last;
         self.removed = removed;
-        self.added = added;
+        self.added = added.min(COUNTER_MAX);
     }
 
     /// The first entry.
@@ -107,10 +107,20 @@ impl EntryLog {
         id: EntryId,
         fields: impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone,
     ) -> bool {
+        self.append_in_blocks_of(BlockSize::MAX, id, fields)
+    }
+
+    /// Adds an entry like [`EntryLog::append`], starting a new block if the last one has reached `size`.
+    pub fn append_in_blocks_of<'a>(
+        &mut self,
+        size: BlockSize,
+        id: EntryId,
+        fields: impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone,
+    ) -> bool {
         if id <= self.last {
             return false;
         }
-        let added = self.blocks.edit(&id, |block| match block.append(id, fields.clone()) {
+        let added = self.blocks.edit(&id, |block| match block.append(id, fields.clone(), size) {
             true => None,
             false => Some(block.size()),
         });
@@ -122,7 +132,7 @@ impl EntryLog {
         }
         self.len += 1;
         self.last = id;
-        self.added = self.added.wrapping_add(1);
+        self.added = increment(self.added);
         true
     }
 
@@ -182,6 +192,9 @@ impl EntryLog {
         let Some(first) = self.first().map(|entry| entry.id) else {
             return (id <= self.last).then_some(self.added);
         };
+        if id != EntryId::MIN && id < self.removed {
+            return None;
+        }
         if id == self.last {
             return Some(self.added);
         }
@@ -196,10 +209,22 @@ impl EntryLog {
         }
     }
 
-    /// Whether an entry from this id on may have been removed by its id.
-    pub fn has_gap_from(&self, id: EntryId) -> bool {
-        // What was removed before the first entry leaves no gap.
-        id <= self.removed && self.first().is_some_and(|first| first.id <= self.removed)
+    /// Returns whether `XDEL` may have removed an entry with this id or a greater one.
+    pub(super) fn has_gap_from(&self, id: EntryId) -> bool {
+        !self.is_empty() && self.removed != EntryId::MIN && id <= self.removed
+    }
+
+    /// Returns the number of entries not yet delivered to a group, or `None` if deletions make it
+    /// unknown. The rules are those of Redis 8.
+    pub fn lag(&self, group: &ConsumerGroup) -> Option<i64> {
+        let Some(first) = self.first().map(|entry| entry.id) else { return Some(0) };
+        // The group's counter does not include entries that were trimmed before it read them.
+        if group.last < first && self.removed < first {
+            return Some(self.len as i64);
+        }
+        let counted = group.read.filter(|_| !self.has_gap_from(group.last));
+        let read = counted.or_else(|| self.count_up_to(group.last))?;
+        Some(self.added as i64 - read as i64)
     }
 
     pub(super) fn shrink(&mut self, blocks: &mut usize) -> bool {
@@ -219,6 +244,8 @@ impl EntryLog {
             return Err("entries out of order");
         }
         self.len += block.live();
+        // Earlier versions let this counter wrap, and wrote it to snapshots.
+        self.added = self.added.max(self.len as u64);
         self.blocks_len += 1;
         self.blocks.push(block);
         Ok(())

@@ -3,7 +3,7 @@
 //! A piece is a row of parts. Each has a mark and is about what one block of the stream holds:
 //!
 //! ```text
-//! 0 what is remembered: last id, greatest removed id, entries added, last number
+//! 0 what is remembered: last id, greatest removed id, entries added, 0 if it has no groups
 //! 1 groups      number of rows | name, last delivered id, whether and how much it has read | ..
 //! 2 consumers   number of rows | number, group, name, seen | ..
 //! 3 pending     group | number of rows | consumer, id, time, count | ..
@@ -11,11 +11,12 @@
 //! ```
 //!
 //! They come in this order, so each names only what was there before, and can be checked at once.
-//! Groups get new numbers.
+//! Groups get new numbers. Counters and times that are out of range are clamped, not rejected, so the
+//! decoded stream satisfies the same invariants as one that commands built.
 
 use super::block::EntryBlock;
 use super::group::{Consumer, ConsumerGroup, ConsumerNumber, Delivery, Groups, Name};
-use super::{EntryId, Stream};
+use super::{COUNTER_MAX, EntryId, Stream};
 use crate::varint::{put_bytes, put_varint, take_bytes, take_varint};
 use quorate_base::ids::Millis;
 
@@ -94,7 +95,7 @@ impl Stream {
                 put_id(out, self.log.last_id());
                 put_id(out, self.log.max_removed_id());
                 put_varint(out, self.log.added());
-                put_varint(out, self.groups.as_ref().map_or(0, |groups| groups.last_number));
+                put_varint(out, u64::from(self.groups.is_some()));
             }
             StreamPart::Groups(rows) => {
                 put_varint(out, GROUPS);
@@ -160,12 +161,7 @@ impl Stream {
             let mark = take_varint(&mut rest).ok_or(CUT)?;
             match mark {
                 FACTS => self.take_facts(&mut rest)?,
-                ENTRIES => {
-                    self.log.push(EntryBlock::take(&mut rest)?)?;
-                    if self.log.len() as u64 > self.log.added() {
-                        return Err("more entries than were added");
-                    }
-                }
+                ENTRIES => self.log.push(EntryBlock::take(&mut rest)?)?,
                 GROUPS | CONSUMERS | PENDING => {
                     if !self.log.is_empty() {
                         return Err("groups behind entries");
@@ -190,9 +186,8 @@ impl Stream {
         let last = EntryId::take(rest).ok_or(CUT)?;
         let removed = EntryId::take(rest).ok_or(CUT)?;
         self.log.set_ids(last, removed, take_varint(rest).ok_or(CUT)?);
-        let last_number = take_varint(rest).ok_or(CUT)?;
-        if last_number > 0 {
-            self.groups = Some(Box::new(Groups::numbered_from(last_number)));
+        if take_varint(rest).ok_or(CUT)? > 0 {
+            self.groups = Some(Box::default());
         }
         Ok(())
     }
@@ -210,19 +205,17 @@ impl Groups {
     }
 
     fn take_group(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
-        let name: Name = take_bytes(rest).ok_or(CUT)?.into();
+        let name = take_bytes(rest).ok_or(CUT)?;
         let last = EntryId::take(rest).ok_or(CUT)?;
         let read = match (take_varint(rest).ok_or(CUT)?, take_varint(rest).ok_or(CUT)?) {
             (0, 0) => None,
-            (1, read) => Some(read),
+            (1, read) => Some(read.min(COUNTER_MAX)),
             _ => return Err("a group that has read and has not"),
         };
-        let in_order = self.groups.last().is_none_or(|(last, _)| *last < name);
-        let number = self.groups.len() as u64 + 1;
-        if !in_order || number > self.last_number {
+        if self.groups.last().is_some_and(|(last, _)| **last >= *name) {
             return Err("groups out of order");
         }
-        self.add_group(name, ConsumerGroup { number, last, read, pending: 0, consumers: 0 });
+        self.create(name, last, read);
         Ok(())
     }
 
@@ -230,11 +223,11 @@ impl Groups {
         let number = take_varint(rest).ok_or(CUT)?;
         let group = take_bytes(rest).ok_or(CUT)?;
         let name = take_bytes(rest).ok_or(CUT)?;
-        let seen = Millis(take_varint(rest).ok_or(CUT)?);
+        let seen = take_time(rest)?;
         let (group, facts) = self.groups.row(&group).ok_or("a consumer of no group")?;
         let (group, facts) = (group.clone(), *facts);
         let in_order = self.consumers.last().is_none_or(|(last, _)| *last < number);
-        if !in_order || number == 0 || number > self.last_number {
+        if !in_order || number == 0 {
             return Err("consumers out of order");
         }
         if self.numbers.get(&(facts.number, name)).is_some() {
@@ -255,7 +248,7 @@ impl Groups {
         for _ in 0..rows {
             let consumer = ConsumerNumber(take_varint(rest).ok_or(CUT)?);
             let id = EntryId::take(rest).ok_or(CUT)?;
-            let time = Millis(take_varint(rest).ok_or(CUT)?);
+            let time = take_time(rest)?;
             let count = take_varint(rest).ok_or(CUT)?;
             if self.consumers.get(&consumer.0).is_none_or(|owner| *owner.group != *name) {
                 return Err("an entry pending for no consumer of its group");
@@ -269,6 +262,10 @@ impl Groups {
         self.groups.edit(&name, |group| group.pending += rows as usize);
         Ok(())
     }
+}
+
+fn take_time(rest: &mut &[u8]) -> Result<Millis, &'static str> {
+    Ok(Millis(take_varint(rest).ok_or(CUT)?).min(Millis::LATEST))
 }
 
 fn put_id(out: &mut Vec<u8>, id: EntryId) {

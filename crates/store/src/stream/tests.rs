@@ -314,6 +314,19 @@ proptest! {
     }
 
     #[test]
+    fn a_known_lag_is_the_number_of_undelivered_entries(acts in vec(acts(), 1..40)) {
+        let (mut stream, mut plain) = (Stream::new(), Plain::default());
+        for next in &acts {
+            act(&mut stream, &mut plain, 0, next);
+            for group in stream.groups() {
+                let undelivered = plain.entries.keys().filter(|id| **id > group.facts().last).count();
+                let lag = stream.log().lag(group.facts());
+                prop_assert!(lag.is_none_or(|lag| lag == undelivered as i64), "{lag:?}, not {undelivered}");
+            }
+        }
+    }
+
+    #[test]
     fn ranges_are_those_of_the_model(
         acts in vec(acts(), 1..20),
         ends in vec((any::<prop::sample::Index>(), any::<prop::sample::Index>(), 0..3u64), 10),
@@ -447,17 +460,35 @@ fn a_stream_of_one_entry_is_small() {
     assert!(stream.bytes() <= 1000, "{} bytes with a group", stream.bytes());
 }
 
-/// `XSETID` may name as removed an entry that is there.
+/// Returns the encoding of a stream with one entry, one group and one consumer, and these counters.
+fn encoded(added: u64, read: u64, consumer: u64) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let facts = [0, 1, 0, 0, 0, added, u64::MAX];
+    let group = [1, 1, 1, u64::from(b'g'), 0, 0, 1, read];
+    let consumer = [2, 1, consumer, 1, u64::from(b'g'), 1, u64::from(b'c'), u64::MAX];
+    for number in [&facts[..], &group, &consumer, &[4]].concat() {
+        put_varint(&mut bytes, number);
+    }
+    block::EntryBlock::new(id(1, 0), [(&b"f"[..], &b"v"[..])].into_iter(), 0).put(&mut bytes);
+    bytes
+}
+
 #[test]
-fn only_what_was_removed_behind_the_first_entry_leaves_a_gap() {
-    let mut stream = Stream::new();
-    let log = stream.log_mut();
-    for ms in 2..=4 {
-        assert!(log.append(id(ms, 0), [(&b"f"[..], &b"v"[..])].into_iter()));
-    }
-    for (removed, gap) in [(1, false), (2, true), (3, true)] {
-        log.set_ids(id(4, 0), id(removed, 0), 3);
-        assert_eq!(log.has_gap_from(id(1, 0)), gap, "{removed}");
-        assert!(!log.has_gap_from(id(removed + 1, 0)));
-    }
+fn decoded_counters_are_repaired_and_never_wrap() {
+    let wrapped = assemble(&[encoded(0, 0, 1)]).unwrap();
+    assert_eq!(wrapped.log().added(), 1);
+
+    let mut stream = assemble(&[encoded(u64::MAX, u64::MAX, u64::MAX)]).unwrap();
+    assert!(stream.log_mut().append(id(2, 0), [(&b"f"[..], &b"v"[..])].into_iter()));
+    assert!(stream.create_group(b"other", EntryId::MIN, None));
+    stream.edit_group(b"g", |group| {
+        group.add_consumer(b"d", Millis(1));
+        group.add_consumer(b"e", Millis(1));
+        group.advance(id(1, 0));
+        group.advance(id(2, 0));
+    });
+    check(&stream);
+    assert_eq!(stream.log().added(), COUNTER_MAX);
+    assert_eq!(stream.group(b"g").unwrap().facts().read, Some(COUNTER_MAX));
+    assert_eq!(described(&assemble(&pieces(&stream, 1)).unwrap()), described(&stream));
 }
