@@ -79,7 +79,7 @@ fn open_as_it_is(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Re
         Directory::open(RealDisk, &config.data_of(node), owner.clone(), &layout(config))?;
     let placement = Arc::new(stored_placement(config, node, &directory)?);
     let snapshots = Snapshots::open(RealDisk, &directory.snapshots_dir())?;
-    let latest = choose(&snapshots, KeyHasher::new(config.hash_seed()))?;
+    let latest = choose(config, &snapshots)?;
     let timing = config.replication;
     let options = Options {
         segment_bytes: timing.segment,
@@ -252,7 +252,8 @@ fn owner(config: &Config, node: NodeId) -> Identity {
 
 /// The snapshot that each partition is made of again: the newest. Where one stands before it, it may
 /// have come from another node and not have been restored yet: one that cannot be is removed.
-fn choose(snapshots: &Snapshots, hasher: KeyHasher) -> Result<BTreeMap<PartitionId, Snapshot>> {
+fn choose(config: &Config, snapshots: &Snapshots) -> Result<BTreeMap<PartitionId, Snapshot>> {
+    let hasher = KeyHasher::new(config.hash_seed());
     let mut all: BTreeMap<PartitionId, Vec<Snapshot>> = BTreeMap::new();
     for snapshot in snapshots.all()? {
         all.entry(snapshot.partition).or_default().push(snapshot);
@@ -262,7 +263,10 @@ fn choose(snapshots: &Snapshots, hasher: KeyHasher) -> Result<BTreeMap<Partition
         while let [.., newest] = found[..] {
             let restored = match found.len() {
                 1 => Ok(()),
-                _ => snapshots.read(&newest).and_then(|read| restore(read, id, hasher)).map(drop),
+                _ => snapshots
+                    .read(&newest)
+                    .and_then(|read| restore(config, read, id, hasher))
+                    .map(drop),
             };
             match restored {
                 Ok(()) => {
@@ -317,6 +321,7 @@ fn meta_of(reader: &SnapshotReader) -> Result<SnapshotMeta> {
 /// # Errors
 /// [`Error::Corrupt`] names file and offset.
 pub fn restore(
+    config: &Config,
     mut reader: SnapshotReader,
     id: PartitionId,
     hasher: KeyHasher,
@@ -325,6 +330,16 @@ pub fn restore(
     let mut restorer = Restorer::new(id, hasher, reader.snapshot().bytes);
     while let Some(chunk) = reader.next_chunk()? {
         restorer.push(&chunk).map_err(|damaged| reader.damaged(&damaged.to_string()))?;
+    }
+    for key in restorer.take_unreadable() {
+        if !config.skip_unreadable_keys {
+            let remedy = "start with --skip-unreadable-keys to drop the key, or repair the file";
+            return Err(reader.damaged(&format!("{key}: {remedy}")));
+        }
+        log::error!(
+            target: "archive",
+            "partition {id}: {key} and was dropped; delete or overwrite it, then run admin snapshot"
+        );
     }
     let replica = restorer.finish().map_err(|damaged| reader.damaged(&damaged.to_string()))?;
     Ok((meta, replica))
@@ -346,7 +361,7 @@ impl Found {
         let log = self.groups.remove(&id).unwrap_or_default();
         let latest = self.latest.remove(&id);
         let restored = match &latest {
-            Some(snapshot) => Some(restore(self.snapshots.read(snapshot)?, id, hasher)?),
+            Some(snapshot) => Some(restore(config, self.snapshots.read(snapshot)?, id, hasher)?),
             None => None,
         };
         let (snapshot, replica) = restored.unzip();

@@ -48,6 +48,9 @@ struct Local {
     /// How much to log: off, error, warn, info, debug, trace
     #[arg(long, default_value = "warn", value_name = "LEVEL")]
     log_level: LevelFilter,
+    /// Drop keys that cannot be read from a snapshot, instead of exiting; each one is logged
+    #[arg(long)]
+    skip_unreadable_keys: bool,
 }
 
 /// The role's options.
@@ -84,6 +87,7 @@ fn serve(options: &Local) -> Result<()> {
     }
     config.arbiters = usize::from(options.arbiters);
     quorate_logging::init(options.log_level, wall_clock).map_err(Error::Arguments)?;
+    config.skip_unreadable_keys = options.skip_unreadable_keys;
     // Removed when it is dropped, which is after the nodes have stopped.
     let mut temporary = None;
     config.data = match &options.data {

@@ -35,6 +35,9 @@ struct One {
     /// How much to log, instead of what the file says: off, error, warn, info, debug, trace
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<LevelFilter>,
+    /// Drop keys that cannot be read from a snapshot, instead of exiting; each one is logged
+    #[arg(long)]
+    skip_unreadable_keys: bool,
 }
 
 /// The role's options.
@@ -92,6 +95,7 @@ fn serve(options: &One) -> quorate_base::error::Result<()> {
     if let Some(data) = &options.data {
         config.data = data.clone();
     }
+    config.skip_unreadable_keys = options.skip_unreadable_keys;
     let level = options.log_level.unwrap_or(config.log_level);
     quorate_logging::init(level, wall_clock).map_err(Error::Arguments)?;
     run_nodes(config, &[id], |_, took| {

@@ -84,6 +84,9 @@ pub struct Config {
     pub security: Security,
     /// What is logged.
     pub log_level: LevelFilter,
+    /// Whether a starting node drops keys that it cannot decode from its snapshots, instead of exiting.
+    /// Only the command line sets this.
+    pub skip_unreadable_keys: bool,
     /// The file that says so; none where there is none.
     pub file: Option<PathBuf>,
 }
@@ -203,6 +206,7 @@ impl Config {
             limits: Limits::default(),
             security: Security::default(),
             log_level: LevelFilter::Info,
+            skip_unreadable_keys: false,
             file: None,
         })
     }

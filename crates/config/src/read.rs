@@ -131,6 +131,7 @@ pub(super) fn config(text: &str) -> Result<Config, Fault> {
         limits,
         security,
         log_level,
+        skip_unreadable_keys: false,
         file: None,
     })
 }

@@ -21,7 +21,7 @@ use quorate_base::ids::{Millis, PartitionId, STORED_TABLES};
 use quorate_batch::machine::Machine;
 use quorate_store::pages::{
     self, BLOCK_BYTES, BLOCK_BYTES_MAX, BlockKind, Damaged, ITEM_BYTES, PagedItem, PagesReader,
-    put_value, read_value,
+    UnreadableKey, put_value, read_value,
 };
 use quorate_store::tables::{KeyHasher, Tables};
 use serde::{Deserialize, Serialize};
@@ -79,6 +79,8 @@ pub struct Restorer<M> {
     /// Values that come in pages.
     pages: PagesReader,
     restored: [u64; STORED_TABLES],
+    /// Keys that were skipped, and that the caller has not taken.
+    unreadable: Vec<UnreadableKey>,
     ended: bool,
     /// What was found wrong: nothing after it is believed.
     damaged: Option<Damaged>,
@@ -97,6 +99,7 @@ impl<M: Machine> Restorer<M> {
             head: None,
             pages: PagesReader::of_version(false, hasher),
             restored: [0; STORED_TABLES],
+            unreadable: Vec::new(),
             ended: false,
             damaged: None,
         }
@@ -119,9 +122,17 @@ impl<M: Machine> Restorer<M> {
         taken
     }
 
+    /// Returns the keys whose values could not be decoded. [`Restorer::finish`] then succeeds without them.
+    pub fn take_unreadable(&mut self) -> Vec<UnreadableKey> {
+        std::mem::take(&mut self.unreadable)
+    }
+
     /// The replica, once the whole stream was taken.
     pub fn finish(self) -> Result<Replica<M>, Damaged> {
         let end = self.bytes();
+        if let Some(key) = self.unreadable.first() {
+            return Err(Damaged { at: end, what: key.to_string() });
+        }
         match self {
             Restorer { damaged: Some(damaged), .. } => Err(damaged),
             Restorer { ended: true, replica: Some(replica), .. } => Ok(replica),
@@ -259,6 +270,8 @@ impl<M: Machine> Restorer<M> {
 
     fn on_end(&mut self, content: &[u8]) -> Result<(), String> {
         let items: u64 = read_value(content)?;
+        self.unreadable = self.pages.take_unreadable();
+        self.unreadable.iter().for_each(|key| self.restored[key.table.index()] += 1);
         let (wanted, restored) = (self.head.as_ref().map(|head| head.items), self.restored);
         let count: u64 = restored.iter().sum();
         if wanted != Some(restored) || count != items || !self.pages.is_whole() {

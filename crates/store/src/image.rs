@@ -93,9 +93,10 @@ impl ImageReader {
                     Ok(())
                 };
                 match kind {
-                    BlockKind::Items => self.pages.items(content, count),
-                    _ => self.pages.page(content, count),
+                    BlockKind::Items => self.pages.items(content, count)?,
+                    _ => self.pages.page(content, count)?,
                 }
+                self.pages.take_unreadable().first().map_or(Ok(()), |key| Err(key.to_string()))
             }
             Some(BlockKind::End) => {
                 let items: u64 = read_value(content)?;

@@ -295,7 +295,28 @@ impl ItemHead {
     }
 }
 
+/// A key whose value cannot be decoded, although the checksums of its blocks are correct.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnreadableKey {
+    /// The key's table.
+    pub table: TableIndex,
+    /// The key.
+    pub key: Vec<u8>,
+    /// The decoder's error.
+    pub problem: &'static str,
+}
+
+impl fmt::Display for UnreadableKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let UnreadableKey { table, key, problem } = self;
+        write!(f, "key \"{}\" of table {table} is unreadable ({problem})", key.escape_ascii())
+    }
+}
+
 /// Puts items together again from blocks of items and of pages. Errors say what is wrong.
+///
+/// A value that cannot be decoded is not an error. The reader skips it, and the caller must check
+/// [`PagesReader::take_unreadable`].
 #[derive(Debug)]
 pub struct PagesReader {
     /// Of each table the long value that is under way.
@@ -303,6 +324,7 @@ pub struct PagesReader {
     is_version_1: bool,
     /// The hash of large collections.
     hasher: KeyHasher,
+    unreadable: Vec<UnreadableKey>,
 }
 
 #[derive(Debug)]
@@ -311,12 +333,14 @@ struct OpenItem {
     key: Vec<u8>,
     content: Vec<u8>,
     large: Option<Large>,
+    /// The first decoding error. The remaining pages are then discarded.
+    decoded: Result<(), &'static str>,
 }
 
 impl PagesReader {
     /// Reads blocks of the present version, or of version 1. Large collections are to have this hash.
     pub fn of_version(is_version_1: bool, hasher: KeyHasher) -> PagesReader {
-        PagesReader { open: BTreeMap::new(), is_version_1, hasher }
+        PagesReader { open: BTreeMap::new(), is_version_1, hasher, unreadable: Vec::new() }
     }
 
     /// Takes the content of a block of items, and passes on those that are whole.
@@ -336,7 +360,13 @@ impl PagesReader {
             let (key, behind) = behind.split_at_checked(head.key).ok_or(cut)?;
             if head.paged {
                 let large = Large::new(head.encoding, self.hasher);
-                let open = OpenItem { head, key: key.to_vec(), content: Vec::new(), large };
+                let open = OpenItem {
+                    head,
+                    key: key.to_vec(),
+                    content: Vec::new(),
+                    large,
+                    decoded: Ok(()),
+                };
                 if self.open.insert(table, open).is_some() {
                     return Err("a value whose pages are missing".into());
                 }
@@ -347,8 +377,12 @@ impl PagesReader {
             if head.encoding.is_large() {
                 return Err("a large collection in its item".into());
             }
-            head.encoding.check(value)?;
-            put(head.item(table, key, Value::Encoded(head.encoding, value)))?;
+            match head.encoding.check(value) {
+                Ok(()) => put(head.item(table, key, Value::Encoded(head.encoding, value)))?,
+                Err(problem) => {
+                    self.unreadable.push(UnreadableKey { table, key: key.to_vec(), problem })
+                }
+            }
             rest = behind;
         }
         Ok(())
@@ -368,7 +402,7 @@ impl PagesReader {
         let open = self.open.get_mut(&table).ok_or("a page of no item")?;
         if let Some(large) = &mut open.large {
             let (more, piece) = page.split_first().ok_or("a page without content")?;
-            large.take(piece)?;
+            open.decoded = open.decoded.and_then(|()| large.take(piece));
             if *more != 0 {
                 return Ok(());
             }
@@ -381,16 +415,23 @@ impl PagesReader {
                 return Ok(());
             }
         }
-        let Some(OpenItem { head, key, content, large }) = self.open.remove(&table) else {
+        let Some(OpenItem { head, key, content, large, decoded }) = self.open.remove(&table) else {
             return Ok(());
         };
-        match &large {
-            Some(large) => put(head.item(table, &key, Value::Large(large))),
-            None => {
-                head.encoding.check(&content)?;
-                put(head.item(table, &key, Value::Encoded(head.encoding, &content)))
-            }
+        let value = match &large {
+            Some(large) => decoded.map(|()| Value::Large(large)),
+            None => head.encoding.check(&content).map(|()| Value::Encoded(head.encoding, &content)),
+        };
+        match value {
+            Ok(value) => return put(head.item(table, &key, value)),
+            Err(problem) => self.unreadable.push(UnreadableKey { table, key, problem }),
         }
+        Ok(())
+    }
+
+    /// Returns the keys that were skipped since the last call.
+    pub fn take_unreadable(&mut self) -> Vec<UnreadableKey> {
+        std::mem::take(&mut self.unreadable)
     }
 
     /// Whether no value is waiting for pages.
@@ -554,6 +595,31 @@ mod tests {
         assert!(told(&[0, 1, 1, 2, 3]).unwrap_err().contains("pages are missing"));
         assert!(told(&[0, 1, 2, 2]).unwrap_err().contains("does not belong"));
         assert!(told(&[0, 1, 2, 3, 3]).unwrap_err().contains("a page of no item"));
+    }
+
+    #[test]
+    fn unreadable_values_are_skipped_and_named() {
+        let mut reader = PagesReader::of_version(false, KeyHasher::unseeded());
+        let item = |key: u8, encoding: Encoding, flags: u8| {
+            [1, 0, 0, encoding.number() << ENCODING_SHIFT | flags, 1, 0, 0, 0, 0, 0, 0, 0, key]
+        };
+        let (small, good) = (item(b's', Encoding::IntSet, 0), item(b'g', Encoding::Plain, 0));
+        let items =
+            [&[0][..], &small, b"?", &item(b'x', Encoding::Stream, PAGED), &good, b"v"].concat();
+        let mut keys = Vec::new();
+        let mut put = |item: PagedItem<'_>| {
+            keys.push(item.key.to_vec());
+            Ok(())
+        };
+        reader.items(&items, &mut put).unwrap();
+        // The stream's first page is invalid, and its last page is valid.
+        reader.page(&[0, 1, 99], &mut put).unwrap();
+        reader.page(&[0, 0], &mut put).unwrap();
+        assert!(reader.is_whole());
+        assert_eq!(keys, [b"g"]);
+        let skipped: Vec<Vec<u8>> =
+            reader.take_unreadable().into_iter().map(|one| one.key).collect();
+        assert_eq!(skipped, [b"s", b"x"]);
     }
 
     #[test]

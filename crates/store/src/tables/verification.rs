@@ -69,6 +69,9 @@ impl Tables {
                 _ => reader.items(content, add),
             };
             assert!(read.is_ok(), "what was just copied can be read: {read:?}");
+            for unreadable in reader.take_unreadable() {
+                *digest = digest.wrapping_add(hasher.hash(&unreadable.key));
+            }
             rest = behind;
         }
         if more {
