@@ -256,7 +256,7 @@ pub fn payloads(data: &[u8]) {
         Ok(Some((Value::Bulk(payload), _))) => payload,
         odd => panic!("a value has a payload, not {odd:?}"),
     };
-    if run("restore", &[b"one", b"0", &sealed(data.to_vec(), 9)]) != b"+OK\r\n" {
+    if run("restore-native", &[b"one", b"0", &sealed(data.to_vec(), 9)]) != b"+OK\r\n" {
         return;
     }
     // One whose fields were all expired is gone.

@@ -77,6 +77,8 @@ mod scripts;
 mod server;
 #[path = "cluster/stalls.rs"]
 mod stalls;
+#[path = "cluster/survival.rs"]
+mod survival;
 #[path = "cluster/transactions.rs"]
 mod transactions;
 #[path = "cluster/wire.rs"]

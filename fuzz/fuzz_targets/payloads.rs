@@ -1,4 +1,4 @@
-//! Fuzzes payloads of values, as any client may give them to `RESTORE`.
+//! Fuzzes payloads of values, in the formats of `RESTORE` and `RESTORE-NATIVE`.
 
 #![no_main]
 

@@ -49,6 +49,32 @@ fn no_spelling_hides_a_key() {
 }
 
 #[test]
+fn only_administrators_may_restore_native_formats() {
+    for command in ["restore-native a 0 payload", "v.merge a record"] {
+        assert!(allows("+@admin ~*", command), "{command}");
+        for rules in ["+@write +@read +@keyspace +@string +restore ~*", "+@all -@admin ~*"] {
+            assert!(!allows(rules, command), "{rules}: {command}");
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn a_stored_user_is_read_back(
+        rules in prop::collection::vec(
+            r"\(?(~|%R~|%W~|&|\+get\||\+@all|-@all|\+get|-get|\+@read|reset|>)[a*() \x0b\x0c]{0,2}\)?",
+            0..12,
+        ),
+    ) {
+        let mut user = User::new(b"u").unwrap();
+        for rule in &rules {
+            user = user.with([rule.as_bytes()]).unwrap_or(user);
+        }
+        prop_assert_eq!(User::parse(b"u", &user.rules()).map(|read| read.rules()), Ok(user.rules()));
+    }
+}
+
+#[test]
 fn a_user_cannot_grow_beyond_what_is_read_again() {
     let mut user = User::new(b"u").unwrap();
     while let Ok(larger) = user.with([&b"(+get ~a ~b ~c ~d ~e ~f ~g ~h)"[..]]) {

@@ -135,7 +135,7 @@ fn key_specs(spec: &Spec) -> Vec<KeySpec> {
             vec![all(CHANGE)]
         }
         "getdel" | "hgetdel" => vec![all(TAKE)],
-        "mset" | "setex" | "psetex" | "restore" => vec![all(REPLACE)],
+        "mset" | "setex" | "psetex" | "restore" | "restore-native" => vec![all(REPLACE)],
         "msetnx" | "setnx" => vec![all(CREATE)],
         "getex" => noted("RW and UPDATE because it changes the TTL", CHANGE),
         "set" => noted("RW and ACCESS due to the optional `GET` argument", VARIES),

@@ -9,9 +9,11 @@
 //! RESTORE   payload --dumped--> elements --build--> a value
 //! ```
 //!
-//! `RESTORE` also takes types of our own: a value as it is encoded here ([`payload()`]), or one of the
-//! [`pieces`] of a large one. So a backup brings back what Redis's layout leaves out, at any length.
+//! `RESTORE` accepts only Redis's formats, and rebuilds each value element by element. Backups use two
+//! *native* formats, which preserve encodings and have no size limit ([`backup`]). Only `RESTORE-NATIVE`
+//! accepts those, and only administrators may call it.
 
+pub mod backup;
 mod build;
 mod code;
 mod crc64;
@@ -25,13 +27,15 @@ mod payload;
 mod stream;
 mod strings;
 #[cfg(test)]
+mod survival;
+#[cfg(test)]
 mod tests;
 mod write;
 
 use super::Call;
 use super::spec::{
-    ANSWERS_VALUES, CommandGroup, DANGEROUS, DENYOOM, Doc, GOES_THROUGH, KEY, READONLY, STRETCHES,
-    Spec, Split, WRITE, data,
+    ADMIN, ANSWERS_VALUES, CommandGroup, DANGEROUS, DENYOOM, Doc, GOES_THROUGH, KEY, READONLY,
+    STRETCHES, Spec, Split, WRITE, data,
 };
 use super::{NOT_AN_INTEGER, SYNTAX};
 use build::build;
@@ -41,12 +45,14 @@ pub use payload::sealed;
 use payload::{PayloadReader, PayloadWriter};
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
+use quorate_store::item::VALUE_BYTES_MAX;
 use quorate_store::large::Large;
 use quorate_store::number::parse_int;
 use quorate_store::packed::Packed;
 use quorate_store::packed::intset::IntSet;
 use quorate_store::tables::{Expires, KeyHasher, Tables};
 use quorate_store::value::{Encoding, Value, ValueBuf};
+use std::borrow::Cow;
 use write::dump_value;
 
 const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
@@ -58,9 +64,13 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "dump", arity: 2, flags: READONLY | ANSWERS_VALUES, keys: KEY, run: data(68, dump, Split::Single),
         doc: doc("2.6.0", "Serialises a key's value, with a version and a checksum.", "key") },
-    Spec { name: "restore", arity: -4, flags: WRITE | DENYOOM | DANGEROUS | STRETCHES | GOES_THROUGH, keys: KEY, run: data(69, restore, Split::Single),
+    Spec { name: "restore", arity: -4, flags: WRITE | DENYOOM | DANGEROUS | STRETCHES | GOES_THROUGH, keys: KEY, run: data(70, restore, Split::Single),
         doc: doc("2.6.0", "Makes a key of a serialised value.",
             "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]") },
+    // Code 69 was RESTORE when that command accepted all formats. Logs of that time replay through this row.
+    Spec { name: "restore-native", arity: -4, flags: WRITE | DENYOOM | ADMIN, keys: KEY, run: data(69, restore_native, Split::Single),
+        doc: Doc { group: CommandGroup::Cluster, ..doc("7.0.0", "Creates a key from a value in a backup.",
+            "key ttl payload [MORE payload ...] [REPLACE] [ABSTTL]") } },
 ];
 
 /// The longest value that is restored: as long as one that comes as an argument may be. A payload of a
@@ -78,8 +88,8 @@ const PIECE: u8 = 0xf1;
 const BAD_FOOTER: &str = "ERR DUMP payload version or checksum are wrong";
 const BAD_DATA: &str = "ERR Bad data format";
 
-/// A value as it is encoded here, as a payload for `RESTORE`. Redis does not know the type.
-pub fn payload(value: Value<'_>) -> Vec<u8> {
+/// A value as it is encoded here, as a payload for `RESTORE-NATIVE`. Redis does not know the type.
+fn payload(value: Value<'_>) -> Vec<u8> {
     let mut payload = PayloadWriter::new(ENCODED, value.bytes() + 1);
     payload.raw(&[value.encoding().number()]);
     match value {
@@ -91,7 +101,7 @@ pub fn payload(value: Value<'_>) -> Vec<u8> {
 
 /// A large collection as payloads of about so many bytes, which make it when they are restored under one
 /// key, in their order. One that comes again changes nothing.
-pub fn pieces(large: &Large, bytes: usize) -> impl Iterator<Item = Vec<u8>> {
+fn pieces(large: &Large, bytes: usize) -> impl Iterator<Item = Vec<u8>> {
     let encoding = large.encoding();
     let mut made = Large::new(encoding, KeyHasher::unseeded());
     let mut next = Some(0);
@@ -99,20 +109,44 @@ pub fn pieces(large: &Large, bytes: usize) -> impl Iterator<Item = Vec<u8>> {
         let (at, made) = (next?, made.as_mut()?);
         let mut piece = Vec::new();
         next = large.piece(at, bytes, &mut piece);
-        let mut payload = PayloadWriter::new(PIECE, piece.len() + 9);
-        payload.raw(&[encoding.number()]);
-        payload.raw(&made.progress().unwrap_or(0).to_le_bytes());
-        payload.raw(&piece);
+        let payload = piece_payload(encoding, made.progress().unwrap_or(0), &piece);
         let taken = made.take(&piece);
         assert!(taken.is_ok(), "a collection takes its own pieces: {taken:?}");
-        Some(payload.finish())
+        Some(payload)
     })
 }
 
+fn piece_payload(encoding: Encoding, progress: u64, piece: &[u8]) -> Vec<u8> {
+    let mut payload = PayloadWriter::new(PIECE, piece.len() + 9);
+    payload.raw(&[encoding.number()]);
+    payload.raw(&progress.to_le_bytes());
+    payload.raw(piece);
+    payload.finish()
+}
+
+/// The payload formats that a command accepts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Formats {
+    Redis,
+    RedisAndNative,
+}
+
+/// Joins the argument at `first` with the `MORE bytes` pairs that follow it. Also returns the index of
+/// the next argument. This lets a backup restore a value that is longer than `limits.value`.
+pub(super) fn joined(args: Args<'_>, first: usize) -> (Cow<'_, [u8]>, usize) {
+    let (mut bytes, mut at) = (Cow::Borrowed(args.get(first)), first + 1);
+    while at + 1 < args.len() && args.get(at).eq_ignore_ascii_case(b"more") {
+        bytes.to_mut().extend_from_slice(args.get(at + 1));
+        at += 2;
+    }
+    (bytes, at)
+}
+
 /// Carries out a `RESTORE` of a piece; nothing if the payload is none.
-fn take_piece(call: &mut Call<'_>) -> Option<Result<(), &'static str>> {
-    let mut payload = PayloadReader::open(call.args.get(2)).ok()?;
-    payload.byte().filter(|code| *code == PIECE)?;
+fn take_piece(call: &mut Call<'_>, payload: &[u8]) -> Option<Result<(), &'static str>> {
+    payload.first().filter(|code| **code == PIECE)?;
+    let mut payload = PayloadReader::open(payload).ok()?;
+    payload.byte()?;
     let head = payload.byte().and_then(Encoding::from_number).zip(payload.array());
     let Some((encoding, progress)) = head else { return Some(Err(BAD_DATA)) };
     let progress = u64::from_le_bytes(progress);
@@ -124,15 +158,22 @@ fn take_piece(call: &mut Call<'_>) -> Option<Result<(), &'static str>> {
 }
 
 /// The value of a payload.
-fn deserialise(payload: &[u8], tables: &Tables) -> Result<ValueBuf, &'static str> {
+fn deserialise(
+    payload: &[u8],
+    formats: Formats,
+    tables: &Tables,
+) -> Result<ValueBuf, &'static str> {
     let mut payload = PayloadReader::open(payload)?;
     let value = match payload.byte() {
-        Some(ENCODED) => payload
+        Some(ENCODED) if formats == Formats::RedisAndNative => payload
             .byte()
             .and_then(Encoding::from_number)
+            // Records of eventual tables are restored by V.MERGE.
+            .filter(|encoding| !matches!(encoding, Encoding::Siblings | Encoding::Pieces))
             .filter(|encoding| encoding.check(payload.rest()).is_ok())
             .map(|encoding| ValueBuf::Encoded(encoding, payload.rest().to_vec()))
-            .map(|value| value.unpacked(tables.hasher()))
+            .filter(|value| value.bytes() <= VALUE_BYTES_MAX)
+            .map(|value| tables.apply_thresholds(value.unpacked(tables.hasher())))
             .filter(|value| !is_hollow(value.borrow())),
         Some(code) => Dumped::read(code, &mut payload).and_then(|value| build(value, tables)),
         None => None,
@@ -178,10 +219,9 @@ struct RestoreOptions {
     freq: bool,
 }
 
-fn options(call: &Call<'_>) -> Result<RestoreOptions, &'static str> {
+fn options(call: &Call<'_>, mut at: usize) -> Result<RestoreOptions, &'static str> {
     let args = call.args;
     let mut options = RestoreOptions::default();
-    let mut at = 3;
     while at < args.len() {
         let is = |name: &[u8]| args.get(at).eq_ignore_ascii_case(name);
         let more = at + 1 < args.len();
@@ -210,7 +250,19 @@ fn options(call: &Call<'_>) -> Result<RestoreOptions, &'static str> {
 }
 
 fn restore(call: &mut Call<'_>) {
-    let options = match options(call) {
+    restore_from(call, Formats::Redis);
+}
+
+fn restore_native(call: &mut Call<'_>) {
+    restore_from(call, Formats::RedisAndNative);
+}
+
+fn restore_from(call: &mut Call<'_>, formats: Formats) {
+    let (payload, first_option) = match formats {
+        Formats::Redis => (Cow::Borrowed(call.args.get(2)), 3),
+        Formats::RedisAndNative => joined(call.args, 2),
+    };
+    let options = match options(call, first_option) {
         Ok(options) => options,
         Err(error) => return call.reply.error(error),
     };
@@ -227,12 +279,14 @@ fn restore(call: &mut Call<'_>) {
         moment if moment <= Millis::LATEST.0 => Expires::At(Millis(moment)),
         _ => return call.reply.error("ERR invalid expire time in 'restore' command"),
     };
-    match take_piece(call) {
-        None => {}
-        Some(Ok(())) => return call.reply.ok(),
-        Some(Err(error)) => return call.reply.error(error),
+    if formats == Formats::RedisAndNative {
+        match take_piece(call, &payload) {
+            None => {}
+            Some(Ok(())) => return call.reply.ok(),
+            Some(Err(error)) => return call.reply.error(error),
+        }
     }
-    let value = match deserialise(call.args.get(2), call.tables) {
+    let value = match deserialise(&payload, formats, call.tables) {
         Ok(value) => value,
         Err(error) => return call.reply.error(error),
     };

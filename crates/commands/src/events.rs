@@ -25,6 +25,7 @@ const USUAL: &[(&str, &str)] = &[
     ("msetnx", "set"),
     ("getset", "set"),
     ("v.set", "set"),
+    ("restore-native", "restore"),
     ("getdel", "del"),
     ("unlink", "del"),
     ("v.del", "del"),

@@ -7,7 +7,7 @@
 
 use super::reply::Reply;
 use super::spec::{
-    CommandGroup, DENYOOM, Data, Doc, FAST, KEY, NO_KEYS, READONLY, Spec, Split, WRITE, data,
+    ADMIN, CommandGroup, DENYOOM, Data, Doc, FAST, KEY, NO_KEYS, READONLY, Spec, Split, WRITE, data,
 };
 use super::{Answer, Call, CommandError, SYNTAX, fallible};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
@@ -40,8 +40,8 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc(SIBLINGS, "Replaces the values that a client has seen.", "key context value [WRITE copies]") },
     Spec { name: "v.del", arity: -3, flags: WRITE, keys: KEY, run: data(452, fallible!(v_del), Split::Single),
         doc: doc(SIBLINGS, "Deletes the values that a client has seen.", "key context [WRITE copies]") },
-    Spec { name: "v.merge", arity: -3, flags: WRITE | DENYOOM, keys: KEY, run: data(458, fallible!(v_add), Split::Single),
-        doc: doc(SIBLINGS, "Adds what a backup holds of a key of an eventual table.", "key record [PIECES]") },
+    Spec { name: "v.merge", arity: -3, flags: WRITE | DENYOOM | ADMIN, keys: KEY, run: data(458, fallible!(v_add), Split::Single),
+        doc: Doc { group: CommandGroup::Cluster, ..doc(SIBLINGS, "Adds what a backup holds of a key of an eventual table.", "key record [MORE record ...] [PIECES]") } },
 ];
 
 /// What copies ask of each other, and no client.
@@ -282,7 +282,7 @@ fn run_plainly(spec: &Spec, call: &mut Call<'_>) -> bool {
             record.clear();
             let held = call.tables.content(key);
             Record::write_over(held, call.args.get(1), (copy.replica, call.now), &mut record);
-            match write_bytes(call, &mut copy, key, (&record, None)) {
+            match write_bytes(call, &mut copy, key, (&record, None), RECORD_BYTES_MAX) {
                 Ok(()) => call.reply.ok(),
                 Err(why) => call.reply.error(why),
             }
@@ -357,8 +357,13 @@ fn write_bytes(
     copy: &mut EventualCopy,
     key: KeyRef<'_>,
     record: RecordBytes<'_>,
+    most: usize,
 ) -> Result<(), &'static str> {
-    put(call, copy, key, record, RECORD_BYTES_MAX)?;
+    // Such a record could not be read back from a snapshot.
+    if !Record::is_in_range(record.0) {
+        return Err("ERR the key's version counter is exhausted: delete the key");
+    }
+    put(call, copy, key, record, most)?;
     copy.news.write(key, record.0);
     Ok(())
 }
@@ -370,7 +375,7 @@ fn write(
     record: &Record,
 ) -> Result<(), &'static str> {
     let (bytes, expires) = bytes_of(copy, key, record);
-    write_bytes(call, copy, key, (&bytes, expires))
+    write_bytes(call, copy, key, (&bytes, expires), RECORD_BYTES_MAX)
 }
 
 fn bytes_of(copy: &EventualCopy, key: KeyRef<'_>, record: &Record) -> (Vec<u8>, Option<Millis>) {
@@ -545,9 +550,10 @@ fn v_add(call: &mut Call<'_>) -> Answer {
         .tables
         .rule(call.table)
         .ok_or("ERR the table is strong, and was eventual in the backup")?;
-    let merges = match call.args.len() {
-        2 => false,
-        3 if call.args.get(2).eq_ignore_ascii_case(b"pieces") => true,
+    let (other, next) = super::dump::joined(call.args, 1);
+    let merges = match call.args.len() - next {
+        0 => false,
+        1 if call.args.get(next).eq_ignore_ascii_case(b"pieces") => true,
         _ => return Err(SYNTAX.into()),
     };
     if merges != (rule == SiblingRule::Merged) {
@@ -555,8 +561,7 @@ fn v_add(call: &mut Call<'_>) -> Answer {
             "ERR the table merges values, and did not in the backup, or the other way round".into(),
         );
     }
-    let other = Record::read_from(call.args.get(1)).filter(Record::is_sound);
-    let other = other.ok_or("ERR that is no record")?;
+    let other = Record::read_from(&other).ok_or("ERR that is no record")?;
     let key = call.key();
     with_copy(call, |call, copy| {
         let mut record = held(call, key);
@@ -566,7 +571,9 @@ fn v_add(call: &mut Call<'_>) -> Answer {
             false => record.merge(&other),
         };
         if news {
-            write(call, copy, key, &record)?;
+            // Replicas that merged concurrent writes may hold more than one client may write.
+            let (bytes, expires) = bytes_of(copy, key, &record);
+            write_bytes(call, copy, key, (&bytes, expires), VALUE_BYTES_MAX)?;
         }
         call.reply.ok();
         Ok(())

@@ -350,7 +350,7 @@ fn hscan(call: &mut Call<'_>) -> Answer {
 }
 
 /// The latest expiry of a field: Redis keeps 46 bits.
-const EXPIRY_MAX: i64 = (1 << 46) - 1;
+const EXPIRY_MAX: i64 = quorate_store::fields::EXPIRY_MAX.0 as i64;
 const NOT_POSITIVE: &str = "ERR Number of fields must be a positive integer";
 
 /// The moment that an expiry of fields names.

@@ -41,7 +41,7 @@ const OBJECT: &[Spec] = &[
 ];
 
 /// The longest string that Redis puts into one allocation with its header.
-pub const EMBEDDED_BYTES_MAX: usize = 44;
+pub(crate) const EMBEDDED_BYTES_MAX: usize = 44;
 
 /// Redis's names for its ways to hold a string, by what the string looks like and how it was made.
 fn encoding(call: &mut Call<'_>) {

@@ -416,11 +416,18 @@ fn take_bytes<'a>(piece: &mut &'a [u8], len: u64) -> Result<&'a [u8], &'static s
     Ok(bytes)
 }
 
+/// The latest expiry time of a field: 46 bits, as in Redis.
+pub const EXPIRY_MAX: Millis = Millis((1 << 46) - 1);
+
 fn take_expiry(piece: &mut &[u8]) -> Result<Millis, &'static str> {
     let (&bytes, rest) = piece.split_first_chunk().ok_or("an expiry that is cut")?;
     *piece = rest;
     let expires = Millis(u64::from_le_bytes(bytes));
-    if expires == block::NEVER { Err("an expiry that is none") } else { Ok(expires) }
+    if expires == block::NEVER {
+        Err("an expiry that is none")
+    } else {
+        Ok(expires.min(EXPIRY_MAX))
+    }
 }
 
 #[cfg(test)]

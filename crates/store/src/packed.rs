@@ -380,8 +380,8 @@ impl<'a> DoubleEndedIterator for Scores<'a> {
     }
 }
 
-/// Why an edit was not made: there would be more than [`ENTRIES_MAX`] entries, or an element longer
-/// than [`ELEMENT_BYTES_MAX`]. The collection is as it was.
+/// Why an edit was not made: there would be more than [`ENTRIES_MAX`] entries, or more than
+/// [`ELEMENT_BYTES_MAX`] bytes. The collection is as it was.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Full;
 
@@ -555,15 +555,13 @@ impl<'a> PackedMut<'a> {
         elements: &[Element<'_>],
     ) -> Result<(), Full> {
         let len = self.as_ref().len();
-        let too_long = |element: &Element<'_>| match element.0 {
-            EntryForm::Bytes(bytes) => bytes.len() > ELEMENT_BYTES_MAX,
-            EntryForm::Integer(_) | EntryForm::Float(_) => false,
-        };
+        let room: usize = elements.iter().map(|element| element.0.size()).sum();
+        // The whole collection has to fit in an item, whatever the encoding thresholds are.
+        let is_too_long = self.bytes.len() + room > ELEMENT_BYTES_MAX;
         let added = elements.len();
-        if len.saturating_sub(removed) + added > ENTRIES_MAX || elements.iter().any(too_long) {
+        if len.saturating_sub(removed) + added > ENTRIES_MAX || is_too_long {
             return Err(Full);
         }
-        let room = elements.iter().map(|element| element.0.size()).sum();
         let mut room = open(self.bytes, range, room);
         for Element(form) in elements {
             let (entry, rest) = room.split_at_mut(form.size());

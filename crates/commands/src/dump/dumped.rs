@@ -7,6 +7,7 @@ use super::listpack::ListpackEntries;
 use super::payload::PayloadReader;
 use super::stream::{DumpedStream, StreamLayout, read_stream};
 use super::strings::Strings;
+use quorate_store::fields::EXPIRY_MAX;
 
 /// A value out of a payload. No collection is empty.
 ///
@@ -28,9 +29,6 @@ pub(crate) enum Dumped {
     /// A stream.
     Stream(Box<DumpedStream>),
 }
-
-/// The latest moment at which a field can expire: the highest of 46 bits, as Redis has it.
-const EXPIRY_MAX: u64 = (1 << 46) - 1;
 
 impl Dumped {
     /// The value of this type that a payload goes on with, to its end.
@@ -113,7 +111,7 @@ impl Dumped {
                 read_listpack(&payload.string()?, into)?;
                 split(&strings, 3, |moment| {
                     let moment = std::str::from_utf8(moment).ok()?.parse().ok()?;
-                    (moment <= EXPIRY_MAX).then_some(moment)
+                    (moment <= EXPIRY_MAX.0).then_some(moment)
                 })
                 .map(|(fields, moments)| Dumped::ExpiringHash(fields, moments))?
             }
@@ -199,7 +197,7 @@ fn read_expiring(payload: &mut PayloadReader<'_>) -> Option<Dumped> {
         // Counted from the first one on, which is 1: 0 is none.
         let moment = match payload.length()? {
             0 => 0,
-            after => first.checked_add(after - 1).filter(|moment| *moment <= EXPIRY_MAX)?,
+            after => first.checked_add(after - 1).filter(|moment| *moment <= EXPIRY_MAX.0)?,
         };
         moments.push(moment);
         strings.append(|bytes| payload.append_string(bytes))?;

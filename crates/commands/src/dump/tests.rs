@@ -128,7 +128,8 @@ fn values_here_survive_in_both_layouts() {
         let built = super::build::build(value, &tables).unwrap();
         let written = write::dump_value(built.borrow(), (tables.thresholds(), Millis(1)));
         for payload in [written, super::payload(built.borrow())] {
-            let restored = super::deserialise(&payload, &tables).unwrap();
+            let restored =
+                super::deserialise(&payload, super::Formats::RedisAndNative, &tables).unwrap();
             assert_eq!(restored.unpacked(tables.hasher()), built);
         }
         let ValueBuf::Large(large) = built else { continue };
@@ -333,7 +334,8 @@ fn nothing_unpacks_to_more_than_the_bound_altogether() {
 #[test]
 fn every_damage_of_a_whole_payload_is_noticed() {
     let tables = Tables::new(KeyHasher::new(7));
-    let deserialise = |payload: &[u8]| super::deserialise(payload, &tables);
+    let deserialise =
+        |payload: &[u8]| super::deserialise(payload, super::Formats::RedisAndNative, &tables);
     let payload = write::dump_string(b"some value that is long enough");
     for at in 0..payload.len() * 8 {
         let mut damaged = payload.clone();
@@ -364,9 +366,15 @@ fn what_is_there_twice_is_refused() {
     ];
     for payload in payloads {
         assert!(read(body(&payload)).is_some());
-        assert_eq!(super::deserialise(&payload, &tables), Err(BAD_DATA));
+        assert_eq!(
+            super::deserialise(&payload, super::Formats::RedisAndNative, &tables),
+            Err(BAD_DATA)
+        );
     }
-    assert!(super::deserialise(&write::dump_list(elements(&twice), -2), &tables).is_ok());
+    assert!(
+        super::deserialise(&write::dump_list(elements(&twice), -2), super::Formats::Redis, &tables)
+            .is_ok()
+    );
     let mut stream = sampled_stream();
     stream.groups.extend_from_within(..);
     assert!(stream.build().is_none(), "a group");

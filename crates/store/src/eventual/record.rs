@@ -86,11 +86,6 @@ impl Record {
         &self.seen
     }
 
-    /// Whether it may come from a client: see [`Context::is_sound`].
-    pub fn is_sound(&self) -> bool {
-        self.seen.is_sound() && self.siblings.iter().all(|one| one.time < TIME_MAX / 2)
-    }
-
     /// The values, in the order of their dots. None: the key was deleted, or never written.
     pub fn siblings(&self) -> &[Sibling] {
         &self.siblings
@@ -294,6 +289,14 @@ impl Record {
             last = last.max(sibling.expires?);
         }
         Some(last)
+    }
+
+    /// Returns whether all version numbers and times of an encoded record are in the decodable range.
+    pub fn is_in_range(bytes: &[u8]) -> bool {
+        SiblingRefs::of(bytes).is_some_and(|all| {
+            let expected = all.left;
+            all.count() as u64 == expected
+        })
     }
 
     /// Reads one that fills `bytes`, unless it is damaged.

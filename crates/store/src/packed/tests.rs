@@ -812,3 +812,9 @@ fn an_intset_widens_and_stays_wide() {
     assert!(set.remove(1 << 40) && set.remove(-40_000) && !set.remove(1 << 50));
     assert_eq!((set.as_ref().width(), bytes.len()), (8, 1 + 3 * 8));
 }
+
+#[test]
+fn a_packed_collection_never_outgrows_an_item() {
+    let mut bytes = vec![0; ELEMENT_BYTES_MAX - 2];
+    assert_eq!(PackedMut::new(&mut bytes).push_back(Element::new(b"element")), Err(Full));
+}

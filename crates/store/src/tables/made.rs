@@ -1,12 +1,14 @@
 //! Values that are made before a key holds them, or bit by bit: those of a `RESTORE`.
 
 use super::{KeyRef, Tables, ValueBuf};
-use crate::collection::{Draft, Form};
+use crate::collection::{Draft, Form, SET_ENTRIES};
 use crate::hash::HashMut;
-use crate::item::Item;
+use crate::item::{Item, VALUE_BYTES_MAX};
 use crate::large::Large;
-use crate::list::ListMut;
-use crate::set::SetMut;
+use crate::list::{ListEnd, ListMut};
+use crate::packed::Packed;
+use crate::packed::intset::IntSet;
+use crate::set::{SetMut, SetRef};
 use crate::sorted_set::SortedSetMut;
 use crate::value::{Encoding, Value};
 
@@ -50,6 +52,34 @@ impl Tables {
         })
     }
 
+    /// Rebuilds a packed collection of more than [`SET_ENTRIES`] entries element by element, so that
+    /// the encoding thresholds apply. Lookups in a packed collection take linear time.
+    pub fn apply_thresholds(&self, value: ValueBuf) -> ValueBuf {
+        let ValueBuf::Encoded(encoding, content) = &value else { return value };
+        let (packed, integers) = (Packed::new(content), IntSet::new(content));
+        let copy_set = |members: SetRef<'_>| {
+            self.make_set(|set| members.for_each(|member| _ = set.insert(&member)))
+        };
+        let (rebuilt, ()) = match encoding {
+            Encoding::IntSet if integers.len() > SET_ENTRIES => {
+                copy_set(SetRef::Integers(integers))
+            }
+            _ if packed.len() <= SET_ENTRIES => return value,
+            Encoding::PackedSet => copy_set(SetRef::Packed(packed)),
+            Encoding::PackedList => self.make_list(|list| {
+                packed.iter().for_each(|element| list.push(ListEnd::Back, &element.text()));
+            }),
+            Encoding::PackedHash => self.make_hash(|hash| {
+                packed.pairs().for_each(|(name, value)| _ = hash.set(&name.text(), &value.text()));
+            }),
+            Encoding::PackedSortedSet => self.make_sorted_set(|set| {
+                packed.scores().for_each(|(member, score)| _ = set.insert(&member.text(), score));
+            }),
+            _ => return value,
+        };
+        rebuilt
+    }
+
     /// Makes a collection whose small form `begins` so.
     fn make<R>(
         &self,
@@ -69,6 +99,7 @@ impl Tables {
 
     /// Adds a piece to the large collection under the key, made if absent, which was so
     /// [far](Large::progress) when the piece was written. One that was taken before changes nothing.
+    /// For a string, `progress` is the offset of the piece.
     ///
     /// # Errors
     /// When the piece is damaged, or is not the next one.
@@ -81,6 +112,17 @@ impl Tables {
     ) -> Result<(), &'static str> {
         let KeyRef { table, hash, name } = key;
         let found = self.live_mut(table, hash, name).map(|(items, place)| items.at(place).value());
+        if encoding.is_string() {
+            let len =
+                found.and_then(|value| value.string().ok()).ok_or("a piece of no string")?.len();
+            let start = usize::try_from(progress).unwrap_or(usize::MAX);
+            let end = start.saturating_add(piece.len());
+            if start > len || end > VALUE_BYTES_MAX {
+                return Err("a piece beyond the end of its string");
+            }
+            self.value_mut(table, hash, name, len.max(end))[start..end].copy_from_slice(piece);
+            return Ok(());
+        }
         // Of a clone: a piece that turns out to be damaged leaves the collection as it was.
         let mut large = match found {
             None => Large::new(encoding, self.hasher).ok_or("a piece of no large collection")?,

@@ -4,7 +4,7 @@ use super::asker::Asker;
 use super::said;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use quorate_commands::dump::write_libraries;
+use quorate_commands::dump::{read_libraries, write_libraries};
 use quorate_resp::Value;
 
 /// The cluster's libraries as a manifest has them; none if there are none.
@@ -17,11 +17,23 @@ pub(super) fn dump(asker: &mut Asker<'_>) -> Result<Option<String>, String> {
 }
 
 /// Gives the cluster a manifest's libraries, in the place of those with the same names.
-pub(super) fn restore(asker: &mut Asker<'_>, functions: &str) -> Result<(), String> {
+///
+/// If their payload is longer than `argument_bytes`, the libraries are loaded one by one.
+pub(super) fn restore(
+    asker: &mut Asker<'_>,
+    functions: &str,
+    argument_bytes: usize,
+) -> Result<(), String> {
     let payload =
         BASE64_STANDARD.decode(functions).map_err(|error| format!("functions: {error}"))?;
-    match asker.ask(&[b"FUNCTION", &b"RESTORE"[..], &payload, b"REPLACE"])? {
-        Value::Simple(_) => Ok(()),
+    let mut send = |words: [&[u8]; 4]| match asker.ask(&words)? {
+        Value::Simple(_) | Value::Bulk(_) => Ok(()),
         other => Err(format!("functions: {}", said(&other))),
+    };
+    if payload.len() <= argument_bytes {
+        return send([b"FUNCTION", b"RESTORE", &payload, b"REPLACE"]);
     }
+    let libraries =
+        read_libraries(&payload, usize::MAX).map_err(|error| format!("functions: {error}"))?;
+    libraries.iter().try_for_each(|library| send([b"FUNCTION", b"LOAD", b"REPLACE", library]))
 }

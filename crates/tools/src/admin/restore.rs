@@ -11,12 +11,10 @@ use super::manifest::{Image, Manifest};
 use super::tables::{ClusterTables, TablesNeeded};
 use super::{Cluster, functions, said, show, show_key};
 use crate::output;
-use quorate_base::ids::{Millis, TABLES, TableIndex};
-use quorate_commands::dump;
-use quorate_commands::object::EMBEDDED_BYTES_MAX;
+use quorate_base::ids::{TABLES, TableIndex};
+use quorate_commands::dump::backup::{Commands, commands};
 use quorate_resp::Value;
 use quorate_store::pages::PagedItem;
-use quorate_store::value::{self, Encoding};
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -91,7 +89,7 @@ impl Verified<'_> {
         let piece_bytes = piece_bytes(&mut asker)?;
         make_room(&mut asker, held)?;
         if let Some(functions) = &self.manifest.functions {
-            functions::restore(&mut asker, functions)?;
+            functions::restore(&mut asker, functions, piece_bytes)?;
         }
         let mut writer = Writer::new(asker, tables, (done, *keys), piece_bytes);
         let put = images.iter().try_for_each(|image| {
@@ -203,60 +201,6 @@ struct Writer<'a> {
     stopped: Option<String>,
 }
 
-/// The command that makes the item. `SET` does for most strings; one that clients would find encoded
-/// in another way after it goes as it is encoded, unless the table is eventual: those know no encodings. Long
-/// ones are encoded in one way only.
-fn write_of(item: &PagedItem<'_>, is_eventual: bool) -> Request {
-    let key = item.key.to_vec();
-    let is_told = |encoding: Encoding, content: &[u8]| {
-        let is_long = content.len() > EMBEDDED_BYTES_MAX;
-        encoding.is_string() && (encoding == Encoding::Plain || is_long || is_eventual)
-    };
-    if let value::Value::Encoded(encoding, content) = item.value
-        && is_told(encoding, content)
-    {
-        let mut words = vec![b"SET".to_vec(), key, content.to_vec()];
-        if let Some(Millis(expires)) = item.expires {
-            words.extend([b"PXAT".to_vec(), expires.to_string().into_bytes()]);
-        }
-        return words;
-    }
-    if let value::Value::Encoded(encoding @ (Encoding::Siblings | Encoding::Pieces), record) =
-        item.value
-    {
-        let mut words = vec![b"V.MERGE".to_vec(), key, record.to_vec()];
-        words.extend((encoding == Encoding::Pieces).then(|| b"PIECES".to_vec()));
-        return words;
-    }
-    let expires = item.expires.map_or(0, |Millis(expires)| expires);
-    restore_of(item, expires, dump::payload(item.value))
-}
-
-fn restore_of(item: &PagedItem<'_>, expires: u64, payload: Vec<u8>) -> Request {
-    let (key, expires) = (item.key.to_vec(), expires.to_string().into_bytes());
-    vec![b"RESTORE".to_vec(), key, expires, payload, b"ABSTTL".to_vec(), b"REPLACE".to_vec()]
-}
-
-/// The commands that make an item of this plain string. A node that was given up may carry one out
-/// much later, also after those behind it: then it writes what is there already.
-fn writes_in_pieces(
-    item: &PagedItem<'_>,
-    content: &[u8],
-    piece_bytes: usize,
-) -> impl Iterator<Item = Request> {
-    content.chunks(piece_bytes).enumerate().map(move |(index, piece)| {
-        let offset = (index * piece_bytes).to_string().into_bytes();
-        vec![b"SETRANGE".to_vec(), item.key.to_vec(), offset, piece.to_vec()]
-    })
-}
-
-/// The command that makes an item expire, if it does. It comes last: a key that expired before would
-/// begin anew with zeros.
-fn expiry_of(item: &PagedItem<'_>) -> Option<Request> {
-    let expires = item.expires?.0.to_string().into_bytes();
-    Some(vec![b"PEXPIREAT".to_vec(), item.key.to_vec(), expires])
-}
-
 impl Writer<'_> {
     fn new(
         asker: Asker<'_>,
@@ -288,27 +232,15 @@ impl Writer<'_> {
             self.skipped -= 1;
             return;
         }
-        // A backup may tell of a moment that no command takes.
-        let expires = item.expires.map(|at| at.clamp(Millis(1), Millis::LATEST));
-        let item = &PagedItem { expires, ..*item };
         if self.table != item.table {
             self.settle();
             self.table = item.table;
         }
-        if let value::Value::Encoded(encoding, content) = item.value
-            && encoding.is_string()
-            && content.len() > self.piece_bytes
-        {
-            return self.put_in_pieces(item, writes_in_pieces(item, content, self.piece_bytes));
-        }
-        if let value::Value::Large(large) = item.value
-            && large.bytes() > self.piece_bytes / 2
-        {
-            // The last element of a piece may make it longer than asked for.
-            let pieces = dump::pieces(large, self.piece_bytes / 2);
-            return self.put_in_pieces(item, pieces.map(|payload| restore_of(item, 0, payload)));
-        }
-        let words = write_of(item, self.tables.is_eventual(item.table));
+        let is_eventual = self.tables.is_eventual(item.table);
+        let words = match commands(*item, self.piece_bytes, is_eventual) {
+            Commands::One(words) => words,
+            Commands::Sequence(writes) => return self.put_in_pieces(writes),
+        };
         self.bytes += words.iter().map(Vec::len).sum::<usize>();
         self.pending.push(words);
         if self.pending.len() >= WRITES_TOGETHER || self.bytes >= BYTES_TOGETHER {
@@ -316,9 +248,9 @@ impl Writer<'_> {
         }
     }
 
-    fn put_in_pieces(&mut self, item: &PagedItem<'_>, writes: impl Iterator<Item = Request>) {
+    fn put_in_pieces(&mut self, writes: impl Iterator<Item = Request>) {
         self.settle();
-        for write in writes.chain(expiry_of(item)) {
+        for write in writes {
             self.pending.push(write);
             self.carry_out();
         }
@@ -398,6 +330,7 @@ mod tests {
     use super::*;
     use crate::admin::fake;
     use crate::admin::manifest::image_name;
+    use quorate_base::ids::Millis;
     use quorate_store::tables::Access;
     use quorate_store::tables::{Expires, KeyHasher, Tables};
     use std::collections::BTreeMap;
@@ -413,27 +346,6 @@ mod tests {
 
     /// Longer than any machine is slow.
     const PATIENCE: Duration = Duration::from_secs(60);
-
-    #[test]
-    fn a_long_value_is_made_piece_after_piece_and_expires_at_last() {
-        let content = b"abcdefgh";
-        let item = PagedItem {
-            table: TableIndex::default(),
-            key: b"k",
-            value: value::Value::Encoded(Encoding::Plain, content),
-            expires: Some(Millis(77)),
-            used: 0,
-        };
-        let writes: Vec<String> = writes_in_pieces(&item, content, 3)
-            .chain(expiry_of(&item))
-            .map(|words| words.iter().map(|word| String::from_utf8_lossy(word) + " ").collect())
-            .collect();
-        assert_eq!(
-            writes,
-            ["SETRANGE k 0 abc ", "SETRANGE k 3 def ", "SETRANGE k 6 gh ", "PEXPIREAT k 77 "],
-            "none of them undoes another, however late it comes"
-        );
-    }
 
     /// A backup of three images, and what is in it.
     fn backup() -> (TempDir, Keys) {
