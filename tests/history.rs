@@ -6,6 +6,7 @@
 //!
 //! - `registers`: values, counters, multi-key commands and transactions, judged by a published
 //!   checker and by one of our own (`checker`) that also manages long histories;
+//! - `blocking`: blocking pops and stream reads, judged by `checker`;
 //! - `appends`: lists that only grow, judged by a search for cycles (`cycles`), as Elle does;
 //! - `collections`: queues (`jobs`), sets and scores (`members`), streams with consumer groups
 //!   (`workers`), of which each element is accounted for;
@@ -22,6 +23,8 @@
 mod appends;
 #[path = "history/bank.rs"]
 mod bank;
+#[path = "history/blocking.rs"]
+mod blocking;
 #[path = "history/checker.rs"]
 mod checker;
 #[path = "history/collections.rs"]

@@ -103,6 +103,63 @@ fn who_hardly_waits_is_told_what_is_there() {
 }
 
 #[test]
+fn competing_clients_always_pop_from_the_first_full_list() {
+    let cluster = Cluster::start();
+    let keys = cluster.keys_everywhere("priority", 1);
+    let (high, low) = (&keys[0], &keys[1]);
+    for key in [high, low] {
+        cluster.connect(1).say(&format!("RPUSH {key}{}", " x".repeat(1_000)));
+    }
+    let lines = [
+        format!("BLPOP {high} {low} 0"),
+        format!("BLPOP {high} 0.001"),
+        format!("BLPOP {} {high} {low} 0.001", keys[2]),
+    ];
+    std::thread::scope(|scope| {
+        for node in cluster.ids() {
+            for line in &lines {
+                let mut client = cluster.connect(node);
+                scope.spawn(move || {
+                    (0..20).for_each(|_| assert_eq!(client.say(line), popped(high, "x"), "{line}"));
+                });
+            }
+        }
+    });
+}
+
+#[test]
+fn a_pusher_does_not_overtake_a_waiting_client() {
+    let cluster = Cluster::start();
+    let keys = cluster.keys_everywhere("fair", 1);
+    let (key, other) = (&keys[0], &keys[1]);
+    let mut pusher = cluster.connect(1);
+    for _ in 0..10 {
+        pusher.say(&format!("RPUSH {other} y"));
+        let waiter = begin(&cluster, 3, &format!("BLPOP {key} 0"));
+        let replies =
+            pusher.pipeline(&[format!("RPUSH {key} x"), format!("BLPOP {key} {other} 0")]);
+        assert_eq!(replies[1], popped(other, "y"));
+        assert_eq!(took(&waiter), popped(key, "x"));
+    }
+}
+
+#[test]
+fn a_waiter_on_a_paused_or_dead_node_causes_no_wrong_reply() {
+    let mut cluster = Cluster::start();
+    let (high, low) = (cluster.key_on(1, "high"), cluster.key_on(2, "low"));
+    let mut client = cluster.connect(2);
+    client.say(&format!("RPUSH {low} y"));
+    for fault in [Cluster::kill, Cluster::pause] {
+        cluster.start_all();
+        let _waiter = begin(&cluster, 3, &format!("BLPOP {high} 0"));
+        fault(&mut cluster, 3);
+        client.say(&format!("RPUSH {high} x x"));
+        assert_eq!(client.say(&format!("BLPOP {high} 0.01")), popped(&high, "x"));
+        assert_eq!(client.say(&format!("BLPOP {high} {low} 0.01")), popped(&high, "x"));
+    }
+}
+
+#[test]
 fn a_leader_is_killed_while_clients_wait() {
     let mut cluster = Cluster::start();
     let key = cluster.key_on(3, "jobs");

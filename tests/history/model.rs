@@ -1,5 +1,6 @@
 //! What one server with one thread would do: the specification both checkers judge by.
 
+use crate::blocking::{QueueOp, Queues};
 use stateright::semantics::SequentialSpec;
 use std::collections::BTreeMap;
 
@@ -17,6 +18,8 @@ pub enum Op {
     Mset(Vec<(Key, i64)>),
     Msetnx(Vec<(Key, i64)>),
     Rename(Key, Key),
+    /// A command on lists, sorted sets or streams.
+    Queue(QueueOp),
     /// `MULTI`, the body, `EXEC`, after the watched keys were found to hold these values. Values
     /// are unique in a recording, so a key that holds the same value was not changed.
     Exec {
@@ -48,6 +51,7 @@ impl Op {
             Op::Del(keys) | Op::Mget(keys) => keys.clone(),
             Op::Mset(pairs) | Op::Msetnx(pairs) => pairs.iter().map(|(key, _)| *key).collect(),
             Op::Rename(from, to) => vec![*from, *to],
+            Op::Queue(op) => op.keys.clone(),
             Op::Exec { watched, body } => {
                 let watched = watched.iter().map(|(key, _)| *key);
                 watched.chain(body.iter().flat_map(Op::keys)).collect()
@@ -67,7 +71,7 @@ impl Op {
 
 /// The keys that are there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Store(BTreeMap<Key, i64>);
+pub struct Store(BTreeMap<Key, i64>, Queues);
 
 impl Store {
     fn set_all(&mut self, pairs: &[(Key, i64)]) {
@@ -108,6 +112,7 @@ impl SequentialSpec for Store {
                 self.set_all(pairs);
                 Ret::Int(1)
             }
+            Op::Queue(op) => op.apply(&mut self.1),
             Op::Rename(from, to) => match self.0.remove(from) {
                 None => Ret::NoSuchKey,
                 Some(value) => {

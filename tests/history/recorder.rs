@@ -1,5 +1,6 @@
 //! Clients that write down what they asked, when, and what they were told.
 
+use crate::blocking::{Kind, QueueOp};
 use crate::checker::Call;
 use crate::dice::Dice;
 use crate::harness::{Client, Cluster, PATIENCE, Protocol, eventually, show};
@@ -134,6 +135,7 @@ impl Recording {
             Op::Mset(all) => line("MSET", pairs(all)),
             Op::Msetnx(all) => line("MSETNX", pairs(all)),
             Op::Rename(from, to) => line("RENAME", vec![name(from), name(to)]),
+            Op::Queue(op) => return op.words(&self.names),
             Op::Exec { .. } => line("EXEC", Vec::new()),
         }
         words
@@ -252,6 +254,7 @@ fn read(op: &Op, value: &Value) -> Ret {
         (Op::Exec { body, .. }, Value::Array(values)) if body.len() == values.len() => {
             Ret::Each(body.iter().zip(values).map(|(op, value)| read(op, value)).collect())
         }
+        (Op::Queue(op), value) => op.read(value),
         (Op::Get(_), value) => Ret::Value(number(value)),
         (Op::Mget(keys), Value::Array(values)) if keys.len() == values.len() => {
             Ret::Values(values.iter().map(number).collect())
@@ -289,6 +292,8 @@ pub struct Habits {
     pub exec: bool,
     /// RENAME is there.
     pub rename: bool,
+    /// If set, the keys are queues of this kind instead of strings.
+    pub queues: Option<Kind>,
     /// A client stops by itself after so many calls.
     pub calls: usize,
     /// The longest rest between two calls, in microseconds.
@@ -299,7 +304,7 @@ impl Habits {
     /// What the cluster has, short and without rest.
     pub fn of(cluster: &Cluster) -> Habits {
         let (exec, rename) = (has(cluster, "exec"), has(cluster, "rename"));
-        Habits { several: true, exec, rename, calls: 100, rest: 0 }
+        Habits { several: true, exec, rename, queues: None, calls: 100, rest: 0 }
     }
 }
 
@@ -314,6 +319,10 @@ pub fn ask_about(client: &mut Recorder<'_>, mut dice: Dice, habits: Habits) {
         if habits.rest > 0 {
             let rest = dice.below(habits.rest) as u64;
             std::thread::sleep(Duration::from_micros(rest));
+        }
+        if let Some(kind) = habits.queues {
+            client.run(Op::Queue(QueueOp::random(kind, recording, &mut dice)));
+            continue;
         }
         let key = *dice.pick(&keys);
         let count = if habits.several { 1 + dice.below(keys.len().min(4)) } else { 1 };

@@ -1,34 +1,45 @@
 //! A client that waits: a Session's side of `BLPOP` and its like.
 //!
-//! A blocking command is an ordinary one that answers nil where its keys hold nothing, inside `MULTI`
-//! for one. Outside, its Session has the leader of each key put the client into the key's queue
-//! ([`waits`](super::waits)), waits until one of them tells it that its turn has come, and runs the
-//! command. If that finds nothing after all, the client goes on waiting at its old places.
+//! Inside `MULTI`, a blocking command is an ordinary command that returns nil if its keys are empty.
+//! Outside, the Session joins the queue of each key at the key's leader ([`waits`](super::waits)) and
+//! runs the command when it has the turn. `docs/blocking.md` lists the guarantees.
 //!
-//! ```text
-//!              ask ──▶ leaders ── hear ──┐
-//!   lose ──▶ Away ──▶ Asked ──▶ Queued ──▶ Told ── pop ──▶ a reply, or Away again
-//!  (another leader)               wake ──────┘        leave: all leaders
-//! ```
+//! Queues only decide who goes next. Every reply comes from one atomic [`Attempt`], so a stale or lost
+//! notification can cost fairness but never linearizability. For `BLPOP a b c 1`:
 //!
-//! Once it has waited, the client is served by the key that something came into: its command is run on
-//! that key alone. What was there when it came is taken in the order of its keys.
+//! | Standing on a, b, c | Action |
+//! | --- | --- |
+//! | Told, any, any | Pop from `a`. |
+//! | Behind, any, any | Wait for the turn on `a`, or until the clients ahead have emptied it. |
+//! | Empty, Told, any | Pop from `b`, in a transaction that fails unless `a` is empty. |
+//! | Empty, Empty, Empty | Sleep. At the timeout, return nil if one read finds all three empty. |
 //!
-//! What is decided here needs neither time nor sockets: when to give up is the Session's affair.
+//! After a failed attempt the client rejoins the queues at its old places.
+//!
+//! A client can hold the turn on `b` while it is behind on `a`. That cannot deadlock, because a client
+//! joins its queues in the order of its keys: the client ahead on `a` joined `a` earlier, so each link
+//! in a chain of waiting clients leads back in time.
+//!
+//! This module has no clock or socket: the Session reports timeouts.
 
 use super::argv::{Argv, ArgvBuf};
 use super::blocking::{Awaits, awaits, on_one_key};
-use super::plan::{PieceLayout, Placing, Plan, plan};
+use super::plan::{PieceLayout, Placing, Plan, all_or_nothing, plan};
 use super::spec::Spec;
-use super::waits::{QueueStep, Wanted, push, read_want, received};
+use super::waits::{GUARD, KeyStatus, NOT_EMPTY, QueueStep, Wanted, push, read_want, received};
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_batch::{Batch, OpCode, OpHead, Part, Replies};
 use quorate_store::waiters::Waiter;
-use quorate_txn::protocol::Work;
-use std::collections::BTreeMap;
+use quorate_txn::protocol::{Mode, Work};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// Keys that a client can wait for at a time.
 pub(crate) const AWAITED_KEYS_MAX: usize = 1 << 15;
+
+/// The number of keys whose queues are joined one partition at a time, at one round trip each. The
+/// remaining queues are joined together. A deadlock among those ends when a leader revokes an unused turn.
+const ORDERED_KEYS_MAX: usize = 64;
 
 /// A command whose client waits.
 #[derive(Debug)]
@@ -39,8 +50,47 @@ pub struct BlockedCall {
     /// How many elements it takes at most.
     elements: u32,
     keys: Vec<AwaitedKey>,
-    /// It found nothing when it came.
+    kind: BlockingKind,
+    /// Whether it has been queued on all keys with nothing to take.
     has_slept: bool,
+    /// Whether it has a single key, and a linearizable read during the call found that key empty.
+    was_empty: bool,
+    deadline: CallDeadline,
+    /// The latest attempt.
+    attempt: Attempt,
+}
+
+/// How a command uses its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum BlockingKind {
+    /// It pops from the first non-empty list or sorted set.
+    Pop,
+    /// `XREAD` reads all streams and consumes nothing.
+    Read,
+    /// `XREADGROUP` consumes entries of all streams.
+    ReadGroup,
+}
+
+/// The state of a call's timeout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum CallDeadline {
+    /// The timeout has not passed.
+    Pending,
+    /// The call ends when it is served or finds all keys empty.
+    Expired,
+    /// The call runs without waiting for its turn.
+    Overdue,
+}
+
+/// An atomic step that can produce the client's reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Attempt {
+    /// Pop from the key at this index if all earlier keys are empty.
+    Key(usize),
+    /// Run the command on all keys.
+    AllKeys,
+    /// Return nil if all keys are empty.
+    ConfirmEmpty,
 }
 
 /// One of its keys.
@@ -53,19 +103,27 @@ struct AwaitedKey {
     /// Its place in the key's queue, once that is known.
     place: u64,
     standing: QueueStanding,
+    /// Whether a leader may have a queue entry that must be removed when the call ends.
+    is_queued: bool,
+}
+
+impl AwaitedKey {
+    fn is_asked(&self) -> bool {
+        matches!(self.standing, QueueStanding::Asked { .. })
+    }
 }
 
 /// How a client stands with a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum QueueStanding {
-    /// No leader knows of it.
+    /// The client has to join the queue, or rejoin it.
     Away,
-    /// It was asked for a place. It may be told before it hears of that.
-    Asked { is_told: bool },
-    /// It has its place.
-    Queued,
-    /// The same, and there was something that others may be given first.
-    Early,
+    /// The request to join is in flight. Notifications can overtake its reply.
+    Asked { is_told: bool, is_drained: bool },
+    /// The key was empty at the last report.
+    Empty,
+    /// The key is not empty, and other clients are ahead.
+    Behind,
     /// Its turn has come.
     Told,
 }
@@ -89,9 +147,24 @@ impl BlockedCall {
         argv: Argv<'_>,
         place: &Placing<'_>,
     ) -> Option<(BlockedCall, u64)> {
-        let Awaits { keys, elements, ms } = awaits(spec, argv)?;
-        if keys.len() > AWAITED_KEYS_MAX {
+        let Awaits { mut keys, elements, ms } = awaits(spec, argv)?;
+        let is_too_long = |(word, _): &(usize, Wanted)| argv.get(*word).len() > place.key_bytes_max;
+        if keys.len() > AWAITED_KEYS_MAX || keys.iter().any(is_too_long) {
             return None;
+        }
+        let kind = match keys.first()?.1 {
+            Wanted::List | Wanted::SortedSet => BlockingKind::Pop,
+            Wanted::Next | Wanted::After(_) => BlockingKind::Read,
+            Wanted::Group(_) => BlockingKind::ReadGroup,
+        };
+        if kind != BlockingKind::Read {
+            // A client that names a key twice would queue behind itself.
+            let mut seen = BTreeSet::new();
+            keys.retain(|(word, _)| seen.insert(argv.get(*word)));
+        }
+        if kind == BlockingKind::ReadGroup {
+            // It collects the turns of all non-empty streams, so all clients need the same order.
+            keys.sort_by_key(|(word, _)| argv.get(*word));
         }
         let awaited = |(word, want): (usize, Wanted)| {
             let key = argv.get(word);
@@ -99,13 +172,25 @@ impl BlockedCall {
             let head =
                 OpHead { code: OpCode(0), partition, table: place.table, resp3: false, hash };
             let (place, standing) = (0, QueueStanding::Away);
-            AwaitedKey { head, word, want: want.bytes(), place, standing }
+            AwaitedKey { head, word, want: want.bytes(), place, standing, is_queued: false }
         };
         let keys = keys.into_iter().map(awaited).collect();
         let argv = argv.from(0).collect();
         let (node, arbiter, client, call, key) = (NodeId(0), 0, 0, 0, 0);
         let waiter = Waiter { node, arbiter, client, call, key };
-        Some((BlockedCall { spec, argv, waiter, elements, keys, has_slept: false }, ms))
+        let call = BlockedCall {
+            spec,
+            argv,
+            waiter,
+            elements,
+            keys,
+            kind,
+            has_slept: false,
+            was_empty: false,
+            deadline: CallDeadline::Pending,
+            attempt: Attempt::AllKeys,
+        };
+        Some((call, ms))
     }
 
     /// The client waits under this name from now on.
@@ -124,17 +209,40 @@ impl BlockedCall {
         push(batch, *head, self.argv.argv().get(*word), step, &waiter, (*place, want));
     }
 
-    /// What the leaders are asked that do not know of the client: a batch a partition.
+    /// Returns the requests to join or rejoin queues that are due now, one batch per partition. Pass all
+    /// replies to [`BlockedCall::hear`] before the next call.
     pub fn ask(&mut self) -> Vec<(PartitionId, Batch)> {
         let mut batches: BTreeMap<PartitionId, Batch> = BTreeMap::new();
+        let joins = self.next_to_join();
         for index in 0..self.keys.len() {
-            if self.keys[index].standing == QueueStanding::Away {
-                let batch = batches.entry(self.keys[index].head.partition).or_default();
-                self.push(batch, index, QueueStep::Wait);
-                self.keys[index].standing = QueueStanding::Asked { is_told: false };
+            let key = &self.keys[index];
+            if key.standing == QueueStanding::Away && (key.place != 0 || joins.contains(&index)) {
+                self.push(batches.entry(key.head.partition).or_default(), index, QueueStep::Wait);
+                let key = &mut self.keys[index];
+                key.standing = QueueStanding::Asked { is_told: false, is_drained: false };
+                key.is_queued = true;
             }
         }
         batches.into_iter().collect()
+    }
+
+    /// Returns the keys whose queues the client may now join for the first time.
+    fn next_to_join(&self) -> Range<usize> {
+        let Some(first) = self.keys.iter().position(|key| key.place == 0) else { return 0..0 };
+        let (joined, rest) = self.keys.split_at(first);
+        let may_pass = |key: &AwaitedKey| match key.standing {
+            QueueStanding::Empty => true,
+            QueueStanding::Told => self.kind == BlockingKind::ReadGroup,
+            _ => false,
+        };
+        let in_same_partition = |key: &&AwaitedKey| key.head.partition == rest[0].head.partition;
+        let count = match self.kind {
+            BlockingKind::Read => rest.len(),
+            _ if !joined.iter().all(may_pass) => 0,
+            _ if first >= ORDERED_KEYS_MAX => rest.len(),
+            _ => rest.iter().take_while(in_same_partition).count(),
+        };
+        first..first + count
     }
 
     /// Takes the answers to what was asked of a partition.
@@ -143,23 +251,25 @@ impl BlockedCall {
     /// What a leader says instead. Its partition is to be asked again.
     pub fn hear(&mut self, partition: PartitionId, replies: &Replies) -> Result<(), Vec<u8>> {
         let mut result = Ok(());
-        let asked = self.keys.iter_mut().filter(|key| {
-            key.head.partition == partition && matches!(key.standing, QueueStanding::Asked { .. })
-        });
+        let has_one_key = self.keys.len() == 1;
+        let asked =
+            self.keys.iter_mut().filter(|key| key.head.partition == partition && key.is_asked());
         for (index, key) in asked.enumerate() {
             let is_answered = index < replies.len();
             let reply = match is_answered.then(|| replies.part(index)) {
                 Some(Part::Answered(reply)) => reply,
                 _ => &[],
             };
-            let was_told = key.standing == QueueStanding::Asked { is_told: true };
+            let QueueStanding::Asked { is_told, is_drained } = key.standing else { continue };
             match received(reply) {
                 Some(received) => {
                     (key.place, key.want) = (received.place, received.want);
-                    key.standing = match received.is_told || was_told {
-                        true => QueueStanding::Told,
-                        false if received.is_early => QueueStanding::Early,
-                        false => QueueStanding::Queued,
+                    self.was_empty |= has_one_key && received.status == KeyStatus::Empty;
+                    key.standing = match received.status {
+                        _ if is_told => QueueStanding::Told,
+                        KeyStatus::Told => QueueStanding::Told,
+                        KeyStatus::Behind if !is_drained => QueueStanding::Behind,
+                        _ => QueueStanding::Empty,
                     };
                 }
                 None => {
@@ -170,10 +280,7 @@ impl BlockedCall {
                 }
             }
         }
-        let is_open = |key: &AwaitedKey| {
-            matches!(key.standing, QueueStanding::Asked { .. } | QueueStanding::Early)
-        };
-        self.has_slept |= result.is_ok() && !self.is_due() && !self.keys.iter().any(is_open);
+        self.has_slept |= self.is_asleep();
         result
     }
 
@@ -182,16 +289,21 @@ impl BlockedCall {
         self.keys.iter().any(|key| key.place != 0)
     }
 
-    /// The leader of one of its keys tells that its turn has come.
+    /// Handles a leader's notification: the client has the turn on a key, or the key was emptied.
     pub fn wake(&mut self, waiter: &Waiter) {
-        let Some(key) = self.keys.get_mut(usize::from(waiter.key)) else { return };
-        key.standing = match key.standing {
-            QueueStanding::Asked { .. } => QueueStanding::Asked { is_told: true },
-            QueueStanding::Queued | QueueStanding::Early | QueueStanding::Told => {
-                QueueStanding::Told
+        let Some(key) = self.keys.get_mut(waiter.key_index()) else { return };
+        match (&mut key.standing, waiter.is_drained()) {
+            (QueueStanding::Asked { is_told, .. }, false) => *is_told = true,
+            (QueueStanding::Asked { is_drained, .. }, true) => *is_drained = true,
+            (QueueStanding::Empty | QueueStanding::Behind, false) => {
+                key.standing = QueueStanding::Told;
             }
-            QueueStanding::Away => QueueStanding::Away,
-        };
+            (QueueStanding::Behind, true) => {
+                key.standing = QueueStanding::Empty;
+                self.has_slept = self.has_slept || self.is_asleep();
+            }
+            _ => {}
+        }
     }
 
     /// The leaders of these partitions do not know of it any more.
@@ -201,49 +313,138 @@ impl BlockedCall {
         }
     }
 
-    /// Whether all of its keys were looked at and held nothing, and no leader has told since that one
-    /// does: only then is it true that nothing came.
-    pub fn knows_nothing(&self) -> bool {
-        self.has_slept && !self.is_due()
+    /// Returns whether the client has been queued on all its keys with nothing to take.
+    pub fn has_slept(&self) -> bool {
+        self.has_slept
     }
 
-    /// Whether its turn has come at any key.
+    fn is_asleep(&self) -> bool {
+        self.keys.iter().all(|key| key.standing == QueueStanding::Empty)
+    }
+
+    /// Records that the client's timeout has passed. The client keeps its places.
+    pub fn expire(&mut self) {
+        self.deadline = CallDeadline::Expired;
+    }
+
+    /// Returns whether the client's timeout has passed.
+    pub fn is_expired(&self) -> bool {
+        self.deadline >= CallDeadline::Expired
+    }
+
+    /// Makes the next attempt the last one, without waiting for the turn.
+    pub fn skip_queues(&mut self) {
+        self.deadline = CallDeadline::Overdue;
+    }
+
+    /// Returns whether the reply is nil, with no further attempt.
+    pub fn is_timed_out(&self) -> bool {
+        self.is_expired()
+            && self.was_empty
+            && self.keys.iter().all(|key| key.standing != QueueStanding::Told)
+    }
+
+    /// Returns whether [`BlockedCall::pop`] has an attempt to make.
     pub fn is_due(&self) -> bool {
-        self.keys.iter().any(|key| key.standing == QueueStanding::Told)
+        self.next_attempt().is_some()
     }
 
-    /// The command itself. Where one partition has all keys that it is run on, the client takes its turn
-    /// and leaves the partition's queues in the same batch; otherwise its leaders wait for it.
+    /// Returns whether the next attempt only confirms that the keys are empty.
+    pub fn only_confirms(&self) -> bool {
+        self.next_attempt() == Some(Attempt::ConfirmEmpty)
+    }
+
+    fn next_attempt(&self) -> Option<Attempt> {
+        let mut others =
+            self.keys.iter().enumerate().filter(|(_, key)| key.standing != QueueStanding::Empty);
+        let is_told = |(_, key): &(usize, &AwaitedKey)| key.standing == QueueStanding::Told;
+        let attempt = match others.next() {
+            None => self.is_expired().then_some(Attempt::ConfirmEmpty),
+            Some(first) if !is_told(&first) => None,
+            Some((index, _)) if self.kind == BlockingKind::Pop => Some(Attempt::Key(index)),
+            Some(_) => others.all(|other| is_told(&other)).then_some(Attempt::AllKeys),
+        };
+        match attempt {
+            Some(Attempt::ConfirmEmpty) => attempt,
+            _ if self.deadline == CallDeadline::Overdue => Some(Attempt::AllKeys),
+            _ => attempt,
+        }
+    }
+
+    /// Returns the next attempt. Pass its reply to [`BlockedCall::popped`].
     pub fn pop(&mut self, place: &Placing<'_>) -> Pop {
-        let told = self.keys.iter().find(|key| key.standing == QueueStanding::Told);
-        let narrowed = told
-            .filter(|_| self.has_slept)
-            .map(|key| on_one_key(self.spec, self.argv.argv(), key.word, &key.want));
-        let argv = narrowed.as_ref().unwrap_or(&self.argv).argv();
-        match plan(self.spec, argv, place) {
-            Plan::One(head) => {
-                let (mut takes, mut leaves) = (Batch::new(), Batch::new());
-                for (index, key) in self.keys.iter().enumerate() {
-                    if key.head.partition != head.partition {
-                        continue;
-                    }
-                    if key.standing == QueueStanding::Told {
-                        self.push(&mut takes, index, QueueStep::Take(self.elements));
-                    }
-                    if key.standing != QueueStanding::Away {
-                        self.push(&mut leaves, index, QueueStep::Leave);
-                    }
-                }
-                let at = takes.len();
-                let mut batch = takes;
-                batch.push(head, argv.from(1));
-                leaves.iter().for_each(|op| batch.push_op(&op));
-                Pop::One(head.partition, batch, at)
+        self.attempt = self.next_attempt().unwrap_or(Attempt::AllKeys);
+        let (guarded, argv) = match self.attempt {
+            Attempt::Key(index) => {
+                (index, on_one_key(self.spec, self.argv.argv(), self.keys[index].word))
             }
+            Attempt::AllKeys => (0, self.resolved_argv()),
+            Attempt::ConfirmEmpty => {
+                let (work, layout) = all_or_nothing(&self.guards(self.keys.len()), Mode::Read);
+                return Pop::Spread(work, layout);
+            }
+        };
+        let argv = argv.argv();
+        match plan(self.spec, argv, place) {
+            Plan::One(head) if guarded == 0 => self.pop_in_batch(head, argv),
+            Plan::One(head) => {
+                let mut ops = self.guards(guarded);
+                ops.push(head, argv.from(1));
+                let (work, layout) = all_or_nothing(&ops, Mode::Write);
+                Pop::Spread(work, layout)
+            }
+            // Only `AllKeys` and the moves get here, and a move waits for one key: nothing is guarded.
             Plan::Spread { work, layout } => Pop::Spread(work, layout),
             Plan::Refused(error) => Pop::Refused(error),
             _ => Pop::Refused(super::SYNTAX.into()),
         }
+    }
+
+    /// Returns a batch that takes the turn, runs the command and leaves the partition's queues. The
+    /// leader can then pass the turn on before the command is committed.
+    fn pop_in_batch(&self, head: OpHead, argv: Argv<'_>) -> Pop {
+        let (mut batch, mut leaves) = (Batch::new(), Batch::new());
+        for (index, key) in self.keys.iter().enumerate() {
+            if key.head.partition != head.partition || !key.is_queued || key.is_asked() {
+                continue;
+            }
+            let is_used = [Attempt::Key(index), Attempt::AllKeys].contains(&self.attempt);
+            if is_used && key.standing == QueueStanding::Told {
+                self.push(&mut batch, index, QueueStep::Take(self.elements));
+            }
+            self.push(&mut leaves, index, QueueStep::Leave);
+        }
+        let at = batch.len();
+        batch.push(head, argv.from(1));
+        leaves.iter().for_each(|op| batch.push_op(&op));
+        Pop::One(head.partition, batch, at)
+    }
+
+    /// Returns the guards of the first `count` keys.
+    fn guards(&self, count: usize) -> Batch {
+        let mut guards = Batch::new();
+        for key in &self.keys[..count] {
+            let args = [self.argv.argv().get(key.word), &key.want[..]];
+            guards.push(OpHead { code: GUARD, ..key.head }, args);
+        }
+        guards
+    }
+
+    /// Returns the command, with each `$` of `XREAD` replaced by the id that its leader reported.
+    fn resolved_argv(&self) -> ArgvBuf {
+        let argv = self.argv.argv();
+        if self.kind != BlockingKind::Read {
+            return self.argv.clone();
+        }
+        let first_id = argv.len() - self.keys.len();
+        let mut resolved: ArgvBuf = argv.from(0).take(first_id).collect();
+        for (key, word) in self.keys.iter().zip(argv.from(first_id)) {
+            match read_want(&key.want) {
+                Some(Wanted::After(id)) => resolved.push(id.to_string().as_bytes()),
+                _ => resolved.push(word),
+            }
+        }
+        resolved
     }
 
     /// What a batch of [`Pop::One`] says, and whether the client has left the partition's queues with
@@ -256,11 +457,9 @@ impl BlockedCall {
             _ => b"",
         };
         let reply = answer(at);
-        let of_group =
-            || self.keys.iter().any(|key| matches!(read_want(&key.want), Some(Wanted::Group(_))));
         let is_lost =
             [&b"-NOGROUP "[..], b"-WRONGTYPE "].iter().any(|text| reply.starts_with(text));
-        if is_lost && self.has_slept && of_group() {
+        if is_lost && at > 0 && self.has_slept && self.kind == BlockingKind::ReadGroup {
             let text = if answer(0) == b":1\r\n" { GROUP_LOST } else { STREAM_LOST };
             return (text.to_vec(), has_left);
         }
@@ -270,22 +469,26 @@ impl BlockedCall {
     /// The command has run. Returns whether this is the client's reply; if not, it goes on waiting.
     /// `left`: the partition whose queues it has left.
     pub fn popped(&mut self, reply: &[u8], left: Option<PartitionId>) -> bool {
-        let is_over = !is_nothing(reply);
-        self.has_slept = true;
-        for key in &mut self.keys {
-            let has_left = left == Some(key.head.partition);
-            if has_left || !is_over && key.standing == QueueStanding::Told {
-                key.standing = QueueStanding::Away;
-            }
+        for key in self.keys.iter_mut().filter(|key| !key.is_asked()) {
+            key.is_queued &= left != Some(key.head.partition);
+            key.standing = QueueStanding::Away;
         }
-        is_over
+        let saw_all_keys = self.keys.len() == 1 || !matches!(self.attempt, Attempt::Key(_));
+        match reply {
+            b"" | NOT_EMPTY => false,
+            _ if is_nil(reply) => self.is_expired() && saw_all_keys,
+            // The command was not executed. `CLUSTERDOWN` has already waited for a failover.
+            _ if reply.starts_with(b"-CLUSTERDOWN ") => self.is_expired(),
+            _ if reply.starts_with(b"-TRYAGAIN ") => self.deadline == CallDeadline::Overdue,
+            _ => true,
+        }
     }
 
     /// The client waits no more: what the leaders are told that know of it.
     pub fn leave(&mut self) -> Vec<(PartitionId, Batch)> {
         let mut batches: BTreeMap<PartitionId, Batch> = BTreeMap::new();
         for index in 0..self.keys.len() {
-            if self.keys[index].standing != QueueStanding::Away {
+            if std::mem::take(&mut self.keys[index].is_queued) {
                 let batch = batches.entry(self.keys[index].head.partition).or_default();
                 self.push(batch, index, QueueStep::Leave);
                 self.keys[index].standing = QueueStanding::Away;
@@ -300,11 +503,14 @@ const GROUP_LOST: &[u8] =
     b"-NOGROUP the consumer group this client was blocked on no longer exists\r\n";
 const STREAM_LOST: &[u8] = b"-UNBLOCKED the stream key no longer exists\r\n";
 
-/// Whether a reply says that there was nothing, or that the command was surely not executed.
-fn is_nothing(reply: &[u8]) -> bool {
-    let begins = |text: &&[u8]| reply.starts_with(text);
-    matches!(reply, b"" | b"*-1\r\n" | b"$-1\r\n" | b"_\r\n")
-        || [&b"-TRYAGAIN "[..], b"-CLUSTERDOWN "].iter().any(begins)
+/// Returns whether an attempt found nothing.
+pub fn is_nil(reply: &[u8]) -> bool {
+    matches!(reply, b"*-1\r\n" | b"$-1\r\n" | b"_\r\n")
+}
+
+/// Returns whether an attempt failed for a reason other than a non-empty key.
+pub fn is_failure(reply: &[u8]) -> bool {
+    reply.starts_with(b"-") && reply != NOT_EMPTY
 }
 
 #[cfg(test)]

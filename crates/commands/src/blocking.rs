@@ -2,10 +2,6 @@
 //!
 //! Run where their keys lie they never wait: they answer as if their time had come, which is what
 //! they do inside `MULTI`. Who waits is the Session ([`blocked`](super::blocked)).
-//!
-//! A client that waits for several keys is served by the one that something came into, so its command
-//! is run on that key alone ([`on_one_key`]). In which order it named its keys counts for what is
-//! there when it comes.
 
 use super::argv::{Argv, ArgvBuf};
 use super::blocked::AWAITED_KEYS_MAX;
@@ -17,7 +13,7 @@ use super::spec::{
     NOSCRIPT, Spec, Split, TWO_KEYS, WRITE, counted, counted_keys, data, in_steps, reaching,
 };
 use super::streams::{parse_id, read::StreamsAsked};
-use super::waits::{Wanted, read_want};
+use super::waits::Wanted;
 use super::{Answer, Call, CommandError, fallible};
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::{Batch, OpCode, OpHead};
@@ -258,8 +254,8 @@ pub(super) fn awaits(spec: &Spec, argv: Argv<'_>) -> Option<Awaits> {
 /// No client waits for longer: Redis refuses times past the end of its clock.
 const MS_MAX: u64 = i64::MAX as u64 - (1 << 42);
 
-/// The command on one of its keys alone, which is the word at `at`. `want` is what it waits for there.
-pub(super) fn on_one_key(spec: &Spec, argv: Argv<'_>, at: usize, want: &[u8]) -> ArgvBuf {
+/// Returns a list or sorted set command reduced to the key at word `at`.
+pub(super) fn on_one_key(spec: &Spec, argv: Argv<'_>, at: usize) -> ArgvBuf {
     let (key, last) = (argv.get(at), argv.len() - 1);
     match spec.name {
         "blpop" | "brpop" | "bzpopmin" | "bzpopmax" => {
@@ -268,16 +264,6 @@ pub(super) fn on_one_key(spec: &Spec, argv: Argv<'_>, at: usize, want: &[u8]) ->
         "blmpop" | "bzmpop" => {
             let keys = counted_words(argv);
             [argv.name(), argv.get(1), b"1", key].into_iter().chain(argv.from(3 + keys)).collect()
-        }
-        "xread" | "xreadgroup" => {
-            let Ok(asked) = StreamsAsked::read(argv, spec.name == "xreadgroup") else {
-                return argv.from(0).collect();
-            };
-            let id = match read_want(want) {
-                Some(Wanted::After(id)) => id.to_string().into_bytes(),
-                _ => argv.get(at + asked.keys).to_vec(),
-            };
-            argv.from(0).take(asked.first + 1).chain([key, &id]).collect()
         }
         _ => argv.from(0).collect(),
     }

@@ -347,6 +347,21 @@ fn streams(spec: &Spec, data: &Data, argv: Argv<'_>, place: &Placing<'_>) -> Pla
     Plan::Spread { work, layout }
 }
 
+/// Returns a transaction that applies all of these operations, or none if one fails. Its reply is the
+/// first error, or else the reply of the last operation.
+pub(super) fn all_or_nothing(ops: &Batch, mode: Mode) -> (Work, PieceLayout) {
+    let mut shares: BTreeMap<PartitionId, Share> = BTreeMap::new();
+    let mut placed: Vec<(PartitionId, u32)> = Vec::new();
+    for op in ops.iter() {
+        let batch = &mut shares.entry(op.head.partition).or_default().batch;
+        placed.push((op.head.partition, batch.len() as u32));
+        batch.push_op(&op);
+    }
+    let layout = in_order(Merge::Last, &shares, placed);
+    let shares = shares.into_iter().collect();
+    (Work { mode, shares, script: Batch::new(), is_one: mode == Mode::Write }, layout)
+}
+
 /// Where the replies to pieces are that were put at these places of the shares.
 fn in_order(
     merge: Merge,
@@ -465,6 +480,7 @@ impl PieceLayout {
         }
         Some(match self.merge {
             Merge::Status => Merged::First(encoded.first()?),
+            Merge::Last => Merged::First(encoded.last()?),
             Merge::Sum => {
                 let mut numbers = encoded.iter().map(|reply| integer(reply));
                 Merged::Sum(numbers.try_fold(0i64, |sum, number| sum.checked_add(number?))?)

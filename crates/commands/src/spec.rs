@@ -453,6 +453,8 @@ pub enum Merge {
     Sum,
     /// They are the same: the first.
     Status,
+    /// The last one.
+    Last,
     /// Each is nil, or an array or a map with one stream: one with all of them, or nil.
     Streams,
 }

@@ -4,6 +4,9 @@
 //! stream. The operation of this file puts it into the queue of a key ([`quorate_store::waiters`]), has
 //! it take its turn there, or takes it out. It reads as far as a log is concerned, so it is logged
 //! only where a leader has no lease, and no other replica runs it.
+//!
+//! A second operation, the *guard*, fails unless a key is empty. It depends only on the key's value,
+//! so it can be part of a transaction.
 
 use super::spec::{CommandGroup, Doc, KEY, READONLY, Spec, Split, data};
 use super::streams::read::has_after;
@@ -19,12 +22,30 @@ use quorate_store::waiters::{ALL, Stand, Waiter};
 /// Operations that no client can name.
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
+    Spec { name: "(empty)", arity: 3, flags: READONLY, keys: KEY, run: data(378, guard, Split::Single),
+        doc: doc("Fails unless a key has nothing for a blocked client.") },
     Spec { name: "(wait)", arity: 3, flags: READONLY, keys: KEY, run: data(379, wait, Split::Single),
-        doc: Doc { group: CommandGroup::Generic, since: "7.0.0", complexity: "O(log n)", summary: "Has a client wait for a key.", syntax: "" } },
+        doc: doc("Has a client wait for a key.") },
 ];
+
+const fn doc(summary: &'static str) -> Doc {
+    Doc {
+        group: CommandGroup::Generic,
+        since: "7.0.0",
+        complexity: "O(log n)",
+        summary,
+        syntax: "",
+    }
+}
 
 /// The code of the operation.
 const WAIT: OpCode = OpCode(379);
+
+/// The code of the guard, whose arguments are a key and a want.
+pub(super) const GUARD: OpCode = OpCode(378);
+
+/// The reply of a guard whose key is not empty. Clients never see it.
+pub(super) const NOT_EMPTY: &[u8] = b"-NOTEMPTY\r\n";
 
 /// What a client waits for in a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,19 +109,25 @@ pub(crate) enum QueueStep {
 pub(crate) struct Received {
     /// Its place in the queue.
     pub place: u64,
-    /// It is told at once: there is something for it.
-    pub is_told: bool,
-    /// There was something, but not for it yet: others may have come before it.
-    pub is_early: bool,
+    /// The state of the key.
+    pub status: KeyStatus,
     /// What it waits for from now on.
     pub want: Vec<u8>,
 }
 
-/// What the key has for a client that comes to its queue, as the answer says it: nothing, something for
-/// this one, or something that is given out later.
-const EMPTY: i64 = 0;
-const TOLD: i64 = 1;
-const EARLY: i64 = 2;
+/// The state of a key, as reported to a client that joins its queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KeyStatus {
+    /// The key is empty.
+    Empty = 0,
+    /// The client has the turn.
+    Told = 1,
+    /// The key is not empty, but other clients may be served first.
+    Behind = 2,
+    /// The key looks empty, possibly through an expiry that is not logged yet. The next leader could
+    /// still see the value, so this status does not justify a nil reply.
+    Expired = 3,
+}
 
 /// Appends the operation by which a client takes a step at a queue. `head` names the key's place.
 pub(crate) fn push(
@@ -182,16 +209,19 @@ fn wait(call: &mut Call<'_>) {
                 return call.reply.error("ERR too many clients wait");
             };
             call.tables.serve_waiters(available);
-            let is_told = call.tables.waiters_mut().tell(waiter) || is_wrong;
-            let is_early = !is_told && call.tables.waiters().is_gathering(now);
-            let is_empty = !is_early || available(call.tables, stand) == 0;
+            let status = if call.tables.waiters_mut().tell(waiter) || is_wrong {
+                KeyStatus::Told
+            } else if available(call.tables, stand) > 0 {
+                call.tables.waiters_mut().note_behind(waiter, Stand { place, ..stand });
+                KeyStatus::Behind
+            } else if call.tables.has_expired() {
+                KeyStatus::Expired
+            } else {
+                KeyStatus::Empty
+            };
             call.reply.array(3);
             call.reply.int(place.cast_signed());
-            call.reply.int(match (is_told, is_empty) {
-                (true, _) => TOLD,
-                (false, true) => EMPTY,
-                (false, false) => EARLY,
-            });
+            call.reply.int(status as i64);
             call.reply.bulk(stand.want);
         }
         QueueStep::Take(elements) => {
@@ -209,16 +239,27 @@ fn wait(call: &mut Call<'_>) {
     call.tables.forget_expired();
 }
 
+/// Replies nil if the key has nothing of the wanted kind, and [`NOT_EMPTY`] otherwise.
+fn guard(call: &mut Call<'_>) {
+    let (key, want) = (call.args.get(0), call.args.get(1));
+    match available(call.tables, Stand { table: call.table, hash: call.hash, key, want, place: 0 })
+    {
+        0 => call.reply.nil_array(),
+        _ => call.reply.raw(NOT_EMPTY),
+    }
+}
+
 /// Reads the answer to [`QueueStep::Wait`]; none if it is an error.
 pub(crate) fn received(reply: &[u8]) -> Option<Received> {
     let mut parts =
         reply.strip_prefix(b"*3\r\n:")?.strip_suffix(b"\r\n")?.splitn(4, |byte| *byte == b'\n');
     let place = parse_int(parts.next()?.strip_suffix(b"\r")?)?.cast_unsigned();
     let said = parse_int(parts.next()?.strip_prefix(b":")?.strip_suffix(b"\r")?)?;
-    let (is_told, is_early) = (said == TOLD, said == EARLY);
+    let statuses = [KeyStatus::Empty, KeyStatus::Told, KeyStatus::Behind, KeyStatus::Expired];
+    let status = statuses.into_iter().find(|status| *status as i64 == said)?;
     // The length of the want.
     parts.next()?;
-    Some(Received { place, is_told, is_early, want: parts.next()?.to_vec() })
+    Some(Received { place, status, want: parts.next()?.to_vec() })
 }
 
 /// How many clients can be served that want this of a key.

@@ -407,6 +407,9 @@ fn effect(effect: &PartitionEffect) -> String {
             format!("to p{id} on node {node}: {}", to_partition(message))
         }
         PartitionEffect::Locks(message) => format!("to the lock manager: {}", to_locks(message)),
+        PartitionEffect::Wake(waiter) if waiter.is_drained() => {
+            format!("to client {} of node {}: the key is empty", waiter.client, waiter.node)
+        }
         PartitionEffect::Wake(waiter) => {
             format!("to client {} of node {}: it may come", waiter.client, waiter.node)
         }

@@ -20,6 +20,10 @@
 //! so does one that comes to a new leader. One that was told and does not come is forgotten after a
 //! while, so the queue never waits for it. If it lives after all, it comes and waits again.
 //!
+//! A client that joins the queue of a non-empty key without getting the turn is *behind*
+//! ([`Waiters::note_behind`]). It cannot move on to its next key yet, so it is also notified if the
+//! clients ahead of it empty the key.
+//!
 //! All of this is a leader's memory: nothing in a log or a snapshot depends on it.
 
 use quorate_base::ids::{Millis, NodeId, TableIndex};
@@ -59,8 +63,24 @@ pub struct Waiter {
     pub client: u64,
     /// Which of the client's commands.
     pub call: u32,
-    /// Which of the command's keys.
+    /// Which of the command's keys, below 32,768. Notifications use the top bit: see
+    /// [`Waiter::is_drained`].
     pub key: u16,
+}
+
+/// The bit of [`Waiter::key`] that marks a notification as "the key is empty".
+const DRAINED: u16 = 1 << 15;
+
+impl Waiter {
+    /// Returns the index of the key among the command's keys.
+    pub fn key_index(&self) -> usize {
+        usize::from(self.key & !DRAINED)
+    }
+
+    /// Returns whether this notification reports an empty key instead of granting the turn.
+    pub fn is_drained(&self) -> bool {
+        self.key & DRAINED != 0
+    }
 }
 
 /// Where it stands: the key, what it wants of it, and its place if it has one.
@@ -136,8 +156,8 @@ struct WaitQueue {
     /// So many bytes of its name are the key, and the rest is what is wanted.
     key: usize,
     order: BTreeMap<(u64, Waiter), WaiterState>,
-    /// How many of them were told and have not come.
-    told: usize,
+    /// The clients to notify if the key becomes empty before their turn.
+    behind: BTreeSet<(u64, Waiter)>,
     /// How many elements are taken by those whose turn it is.
     taken: usize,
 }
@@ -163,24 +183,22 @@ impl WaiterState {
 impl WaitQueue {
     /// The numbers follow what one of its clients was and is.
     fn recount(&mut self, was: Option<WaiterState>, is: Option<WaiterState>) {
-        match was {
-            Some(WaiterState::Told(_)) => self.told -= 1,
-            Some(WaiterState::Takes(elements, _)) => self.taken -= elements as usize,
-            Some(WaiterState::Waits) | None => {}
+        if let Some(WaiterState::Takes(elements, _)) = was {
+            self.taken -= elements as usize;
         }
-        match is {
-            Some(WaiterState::Told(_)) => self.told += 1,
-            Some(WaiterState::Takes(elements, _)) => self.taken += elements as usize,
-            Some(WaiterState::Waits) | None => {}
+        if let Some(WaiterState::Takes(elements, _)) = is {
+            self.taken += elements as usize;
         }
     }
 
     fn set(&mut self, at: (u64, Waiter), state: WaiterState) {
+        self.behind.remove(&at);
         let was = self.order.insert(at, state);
         self.recount(was, Some(state));
     }
 
     fn remove(&mut self, at: (u64, Waiter)) -> bool {
+        self.behind.remove(&at);
         let was = self.order.remove(&at);
         self.recount(was, None);
         was.is_some()
@@ -209,7 +227,7 @@ impl Waiters {
     }
 
     /// Whether nobody is told yet: see [`Waiters::of_new_leader`].
-    pub fn is_gathering(&self, now: Millis) -> bool {
+    fn is_gathering(&self, now: Millis) -> bool {
         self.gathers_until.is_some_and(|until| now < until)
     }
 
@@ -250,7 +268,7 @@ impl Waiters {
         let queue = awaited.queues.entry(name.clone()).or_insert_with(|| WaitQueue {
             key: stand.key.len(),
             order: BTreeMap::new(),
-            told: 0,
+            behind: BTreeSet::new(),
             taken: 0,
         });
         let before = queue.order.len();
@@ -258,6 +276,15 @@ impl Waiters {
         self.count += queue.order.len() - before;
         self.stir_queue(at, &name);
         Some(place)
+    }
+
+    /// Records that a queued client found its key non-empty but did not get the turn.
+    pub fn note_behind(&mut self, waiter: Waiter, stand: Stand<'_>) {
+        let awaited = self.keys.get_mut(&(stand.table, stand.hash));
+        if let Some(queue) = awaited.and_then(|awaited| awaited.queues.get_mut(&stand.queue()[..]))
+        {
+            queue.behind.insert((stand.place, waiter));
+        }
     }
 
     /// A client that was told takes its turn: right behind this it pops so many elements at most.
@@ -366,18 +393,26 @@ impl Waiters {
                 let want = &rest[..rest.len() - size_of::<u32>()];
                 let (table, hash) = at;
                 let available = available(Stand { table, hash, key, want, place: 0 });
+                if available == 0 {
+                    let drained =
+                        |(_, one): (u64, Waiter)| Waiter { key: one.key | DRAINED, ..one };
+                    self.told.extend(std::mem::take(&mut queue.behind).into_iter().map(drained));
+                }
+                if available != ALL && queue.taken >= available {
+                    return;
+                }
+                // A client never waits for a client with a later place, even if that one already has
+                // the turn. Otherwise two clients with several keys could wait for each other.
                 for (&one, state) in &mut queue.order {
-                    let has_turn = queue.told == 0 && queue.taken < available;
-                    if !has_turn && available != ALL {
+                    if *state == WaiterState::Waits && !self.away.contains(&one.1.node) {
+                        *state = WaiterState::Told(until);
+                        queue.behind.remove(&one);
+                        self.told.push(one.1);
+                        self.told_until.push_back(Deadline { until, at, queue: name.clone(), one });
+                    }
+                    if available != ALL && matches!(state, WaiterState::Told(_)) {
                         break;
                     }
-                    if *state != WaiterState::Waits || self.away.contains(&one.1.node) {
-                        continue;
-                    }
-                    *state = WaiterState::Told(until);
-                    queue.told += 1;
-                    self.told.push(one.1);
-                    self.told_until.push_back(Deadline { until, at, queue: name.clone(), one });
                 }
             };
             match std::mem::take(stirred) {
@@ -452,7 +487,7 @@ impl Waiters {
                 .order
                 .iter_mut()
                 .filter(|(one, state)| one.1.node == node && matches!(state, WaiterState::Told(_)));
-            queue.told -= told.map(|(_, state)| *state = WaiterState::Waits).count();
+            told.for_each(|(_, state)| *state = WaiterState::Waits);
         }
         let all: Vec<_> = self.keys.keys().copied().collect();
         all.into_iter().for_each(|at| self.stir(at));

@@ -10,7 +10,7 @@ use super::{READ_BYTES, Session, node_query, place};
 use crate::actors::local::{Local, News, Office};
 use quorate_base::ids::PartitionId;
 use quorate_batch::Replies;
-use quorate_commands::blocked::{BlockedCall, Pop};
+use quorate_commands::blocked::{BlockedCall, Pop, is_failure, is_nil};
 use quorate_commands::reply::Reply;
 use std::future::poll_fn;
 use std::io;
@@ -26,6 +26,10 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 /// So many turns in which a client finds nothing are followed by a pause: others are faster.
 const MISSES_MAX: u32 = 8;
+
+/// How long after its timeout a client still waits for its turn on a non-empty key. This is longer than
+/// the second for which a leader waits for an unresponsive client.
+const OVERTIME: Duration = Duration::from_secs(2);
 
 const UNBLOCKED: &[u8] = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";
 
@@ -104,24 +108,34 @@ impl Session {
         mut wait: Wait,
     ) -> io::Result<Vec<u8>> {
         loop {
-            if wait.asked.is_none() {
-                if std::mem::take(&mut wait.has_moved) {
-                    call.lose(|partition| !wait.knows(partition, &self.local));
+            if call.has_slept() {
+                self.mark_blocked(true);
+            }
+            if wait.asked.is_none() && std::mem::take(&mut wait.has_moved) {
+                call.lose(|partition| !wait.knows(partition, &self.local));
+            }
+            if call.is_timed_out() {
+                return Ok(self.nothing());
+            }
+            if call.is_due() && !wait.is_held {
+                match self.take_turn(call, &mut wait).await? {
+                    Some(reply) => return Ok(reply),
+                    None => continue,
                 }
-                if call.is_due()
-                    && !wait.is_held
-                    && let Some(reply) = self.take_turn(call, &mut wait).await?
-                {
-                    return Ok(reply);
-                }
-                if wait.pause.is_none() && !wait.is_held {
-                    wait.ask(call, &self.local);
-                }
+            }
+            if wait.asked.is_none() && wait.pause.is_none() && !wait.is_held {
+                wait.ask(call, &self.local);
             }
             match poll_fn(|context| self.poll_event(&mut wait, context)).await? {
                 Event::Gone => return Err(io::Error::other("the client has left")),
-                Event::Late if call.knows_nothing() => return Ok(self.nothing()),
-                Event::Late => return self.look_once(call).await,
+                Event::Late if call.is_expired() => {
+                    call.skip_queues();
+                    wait.late = None;
+                }
+                Event::Late => {
+                    call.expire();
+                    wait.late = Some(Box::pin(sleep(OVERTIME)));
+                }
                 Event::GoOn => {}
                 Event::Heard(answers) => {
                     for (partition, replies) in answers {
@@ -130,9 +144,6 @@ impl Session {
                             return Ok(error);
                         }
                         wait.pause = Some(Box::pin(sleep(PAUSE)));
-                    }
-                    if call.knows_nothing() {
-                        self.mark_blocked(true);
                     }
                 }
                 Event::News(news) => {
@@ -156,13 +167,13 @@ impl Session {
         reply
     }
 
-    /// Runs the command, unless a pause holds it back. Returns its reply if it found something.
+    /// Runs the command, unless a pause holds it back. Returns the client's reply if the call is over.
     async fn take_turn(
         &mut self,
         call: &mut BlockedCall,
         wait: &mut Wait,
     ) -> io::Result<Option<Vec<u8>>> {
-        if self.local.holds(call.spec(), None) {
+        if !call.only_confirms() && self.local.holds(call.spec(), None) {
             // The others go first meanwhile. It keeps its place.
             wait.is_held = true;
             self.leave_queues(call);
@@ -172,24 +183,13 @@ impl Session {
         let (reply, left) = self.run_once(call).await?;
         self.note_last(begun);
         if call.popped(&reply, left) {
-            return Ok(Some(reply));
+            return Ok(Some(if is_nil(&reply) { self.nothing() } else { reply }));
         }
         wait.misses += 1;
-        if wait.misses >= MISSES_MAX || reply.first() == Some(&b'-') {
+        if wait.misses >= MISSES_MAX || is_failure(&reply) {
             (wait.misses, wait.pause) = (0, Some(Box::pin(sleep(PAUSE))));
         }
         Ok(None)
-    }
-
-    /// The client's time has come before its keys were looked at: it is told what they hold now, or why
-    /// that cannot be known.
-    async fn look_once(&mut self, call: &mut BlockedCall) -> io::Result<Vec<u8>> {
-        let (reply, left) = self.run_once(call).await?;
-        let is_over = call.popped(&reply, left);
-        match is_over || reply.first() == Some(&b'-') {
-            true => Ok(reply),
-            false => Ok(self.nothing()),
-        }
     }
 
     /// Runs the command. Returns its reply, and the partition whose queues the client has left with it.

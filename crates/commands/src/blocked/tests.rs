@@ -3,9 +3,9 @@
 
 use super::*;
 use crate::Redis;
+use crate::reply::Reply;
 use crate::spec;
 use quorate_base::ids::{Incarnation, Millis, Now, TableIndex};
-use quorate_batch::Op;
 use quorate_cluster::slots::{Atlas, Ring};
 use quorate_cluster::topology::{Placement, Topology};
 use quorate_partition::PartitionEffect;
@@ -23,6 +23,7 @@ const CLIENTS: u64 = 12;
 enum Said {
     Ask(PartitionId, Batch),
     Pop(PartitionId, Batch, usize),
+    Transaction(Work, PieceLayout),
     Leave(Batch),
 }
 
@@ -31,6 +32,7 @@ enum Said {
 enum Told {
     Place(PartitionId, Replies),
     Popped(PartitionId, Replies, usize, usize),
+    Ended(Vec<u8>),
     Turn(Waiter),
 }
 
@@ -42,6 +44,8 @@ struct Client {
     hears: VecDeque<Told>,
     /// Answers that it waits for.
     awaited: usize,
+    /// The reply to its last finished call.
+    reply: Option<String>,
 }
 
 struct World {
@@ -103,7 +107,7 @@ impl World {
     /// One operation at once, as other clients ask it.
     fn ask(&mut self, words: &[&str]) -> Vec<u8> {
         let argv: ArgvBuf = words.iter().map(|word| word.as_bytes()).collect();
-        let spec = spec::lookup(words[0].as_bytes()).unwrap();
+        let spec = crate::resolve(argv.argv(), &mut Reply::new(&mut Vec::new(), false)).unwrap();
         let placing = placing(&self.atlas, self.hasher);
         let Plan::One(head) = plan(spec, argv.argv(), &placing) else { panic!("{words:?}") };
         let mut batch = Batch::new();
@@ -129,12 +133,18 @@ impl World {
         let count = self.roll(3) + 1;
         (0..count).for_each(|_| words.push(KEYS[self.roll(6) as usize]));
         words.push("0");
+        self.block(client, &words.join(" "));
+    }
+
+    fn block(&mut self, client: usize, line: &str) {
+        let words: Vec<&str> = line.split(' ').collect();
         let argv: ArgvBuf = words.iter().map(|word| word.as_bytes()).collect();
-        let spec = spec::lookup(b"BLPOP").unwrap();
+        let spec = spec::lookup(words[0].as_bytes()).unwrap();
         let placing = placing(&self.atlas, self.hasher);
         let (mut call, _) = BlockedCall::new(spec, argv.argv(), &placing).unwrap();
         let one = &mut self.clients[client];
         one.number += 1;
+        one.reply = None;
         let (arbiter, key) = (0, 0);
         call.name(Waiter {
             node: NodeId(1),
@@ -155,18 +165,18 @@ impl World {
         if one.awaited > 0 {
             return;
         }
+        if call.is_timed_out() {
+            return self.finish(client, b"*-1\r\n");
+        }
         if call.is_due() {
             match call.pop(&placing) {
                 Pop::One(partition, batch, at) => {
                     one.awaited = 1;
                     one.says.push_back(Said::Pop(partition, batch, at));
                 }
-                // A transaction is one moment: here it is this one.
-                Pop::Spread(work, _) => {
-                    let op: Op<'_> = work.script.op(0);
-                    let last = op.args.len() - 1;
-                    let keys: Vec<String> = op.args.iter().take(last).map(text).collect();
-                    self.pop_at_once(client, &keys);
+                Pop::Spread(work, layout) => {
+                    one.awaited = 1;
+                    one.says.push_back(Said::Transaction(work, layout));
                 }
                 Pop::Refused(error) => panic!("{error}"),
             }
@@ -178,18 +188,65 @@ impl World {
         }
     }
 
-    fn pop_at_once(&mut self, client: usize, keys: &[String]) {
-        let found = keys.iter().find_map(|key| {
-            let reply = self.ask(&["LPOP", key]);
-            (reply != b"$-1\r\n").then_some(reply)
-        });
-        let call = self.clients[client].call.as_mut().unwrap();
-        if call.popped(found.as_deref().unwrap_or(b"*-1\r\n"), None) {
-            self.take(&found.unwrap());
-            self.leave(client);
-        } else {
-            self.go_on(client);
+    /// Runs a transaction in one step: the guards, and then the other operations unless a guard failed.
+    fn transact(&mut self, work: &Work, layout: &PieceLayout) -> Vec<u8> {
+        let shares = || work.shares.iter().map(|(_, share)| &share.batch);
+        for guard in shares().flat_map(Batch::iter).filter(|op| op.head.code == GUARD) {
+            let mut batch = Batch::new();
+            batch.push_op(&guard);
+            if self.execute(batch).get(0) == NOT_EMPTY {
+                return NOT_EMPTY.to_vec();
+            }
         }
+        let replies: Vec<Replies> = shares().map(|batch| self.execute(batch.clone())).collect();
+        let mut reply = Vec::new();
+        layout.merge(&replies, &mut Reply::new(&mut reply, false));
+        reply
+    }
+
+    /// Ends a call, and keeps the strings of its reply.
+    fn finish(&mut self, client: usize, reply: &[u8]) {
+        let all = text(reply);
+        let strings = all.lines().filter(|line| !line.starts_with(['*', '$']));
+        self.clients[client].reply = Some(strings.collect::<Vec<_>>().join(" "));
+        self.leave(client);
+    }
+
+    fn attempted(&mut self, client: usize, reply: &[u8], left: Option<PartitionId>) {
+        let one = &mut self.clients[client];
+        one.awaited -= 1;
+        if !one.call.as_mut().unwrap().popped(reply, left) {
+            return self.go_on(client);
+        }
+        if self.pushed > 0 {
+            self.take(reply);
+        }
+        self.finish(client, reply);
+    }
+
+    fn run(&mut self, line: &str) {
+        let reply = self.ask(&line.split(' ').collect::<Vec<_>>());
+        assert!(!reply.starts_with(b"-"), "{line}: {}", text(&reply));
+    }
+
+    /// Delivers all messages from and to these clients. No time passes.
+    fn settle(&mut self, clients: impl IntoIterator<Item = usize> + Clone) {
+        for _ in 0..400 {
+            for client in clients.clone() {
+                self.hear(client);
+                self.tell(client);
+            }
+        }
+    }
+
+    fn expire(&mut self, client: usize) {
+        self.clients[client].call.as_mut().unwrap().expire();
+        self.go_on(client);
+    }
+
+    /// Returns the strings of a client's reply, "" for nil, or "blocked".
+    fn reply(&self, client: usize) -> &str {
+        self.clients[client].reply.as_deref().unwrap_or("blocked")
     }
 
     fn leave(&mut self, client: usize) {
@@ -207,6 +264,7 @@ impl World {
                 let count = batch.len();
                 Told::Popped(partition, self.execute(batch), at, count)
             }
+            Said::Transaction(work, layout) => Told::Ended(self.transact(&work, &layout)),
             Said::Leave(batch) => return drop(self.execute(batch)),
         };
         self.clients[client].hears.push_back(told);
@@ -227,13 +285,10 @@ impl World {
                 }
             }
             (Told::Popped(partition, replies, at, count), Some(call)) => {
-                one.awaited -= 1;
                 let (reply, has_left) = call.read(&replies, at, count);
-                if call.popped(&reply, has_left.then_some(partition)) {
-                    self.take(&reply);
-                    return self.leave(client);
-                }
+                return self.attempted(client, &reply, has_left.then_some(partition));
             }
+            (Told::Ended(reply), _) => return self.attempted(client, &reply, None),
             // What is popped is told: a Session waits for it, whatever its time.
             (Told::Popped(..), None) => panic!("a client left while it popped"),
         }
@@ -242,8 +297,8 @@ impl World {
 
     fn pops(&self, client: usize) -> bool {
         let one = &self.clients[client];
-        one.says.iter().any(|said| matches!(said, Said::Pop(..)))
-            || one.hears.iter().any(|told| matches!(told, Told::Popped(..)))
+        one.says.iter().any(|said| matches!(said, Said::Pop(..) | Said::Transaction(..)))
+            || one.hears.iter().any(|told| matches!(told, Told::Popped(..) | Told::Ended(_)))
     }
 
     fn step(&mut self) {
@@ -323,7 +378,8 @@ fn no_element_is_popped_twice_and_no_client_waits_for_one_that_is_there() {
     for seed in 1..=300 {
         let mut world = World::new(seed);
         (0..2_000).for_each(|_| world.step());
-        world.rest();
+        // No time passes, so a deadlock is not hidden by leaders that revoke turns.
+        world.settle(0..CLIENTS as usize);
         for key in KEYS {
             let length = world.ask(&["LLEN", key]);
             let waits = |client: &Client| {
@@ -342,6 +398,176 @@ fn no_element_is_popped_twice_and_no_client_waits_for_one_that_is_there() {
         let waiters = world.bucket.partitions().map(|one| one.replica().tables().waiters().len());
         assert_eq!(waiters.sum::<usize>(), 0, "seed {seed}");
     }
+}
+
+/// A blocking command on the keys `a` and `b`, and the same on `a` alone.
+const POPS: [(&str, &str); 5] = [
+    ("BLPOP a b 0", "BLPOP a 0"),
+    ("BRPOP a b 0", "BRPOP a 0"),
+    ("BLMPOP 0 2 a b LEFT", "BLMPOP 0 1 a LEFT"),
+    ("BZPOPMIN a b 0", "BZPOPMAX a 0"),
+    ("BZMPOP 0 2 a b MIN", "BZMPOP 0 1 a MAX"),
+];
+
+/// Runs a scenario for each of [`POPS`], with `b` in another partition than `a` and in the same one. The
+/// scenario gets both commands and a function that adds an element to `a` or `b`.
+fn for_each_pop(scenario: impl Fn(&mut World, &str, &str, &dyn Fn(&mut World, &str, &str))) {
+    for (both, first) in POPS {
+        for b in ["b", "{a}b"] {
+            let mut world = World::new(1);
+            let placing = placing(&world.atlas, world.hasher);
+            assert_eq!(placing.partition_of(b"a") == placing.partition_of(b.as_bytes()), b != "b");
+            let add = |world: &mut World, key: &str, element: &str| {
+                let key = if key == "b" { b } else { key };
+                match both.starts_with("BZ") {
+                    true => world.run(&format!("ZADD {key} 1 {element}")),
+                    false => world.run(&format!("RPUSH {key} {element}")),
+                }
+            };
+            scenario(&mut world, &both.replace(" b ", &format!(" {b} ")), first, &add);
+        }
+    }
+}
+
+#[track_caller]
+fn assert_got(world: &World, client: usize, element: &str) {
+    let reply = world.reply(client);
+    assert!(reply.split(' ').any(|word| word == element), "client {client} got {reply:?}");
+}
+
+#[test]
+fn a_client_that_is_behind_neither_skips_the_key_nor_times_out() {
+    for_each_pop(|world, both, first, add| {
+        [("a", "high"), ("a", "higher"), ("a", "highest"), ("b", "low")]
+            .into_iter()
+            .for_each(|(key, element)| add(world, key, element));
+        world.block(0, first);
+        world.hear(0);
+        world.block(1, both);
+        world.block(2, first);
+        world.settle([1, 2]);
+        (1..3).for_each(|client| world.expire(client));
+        world.settle([1, 2]);
+        assert_eq!([world.reply(1), world.reply(2)], ["blocked"; 2]);
+        world.settle(0..3);
+        assert!((0..3).all(|client| world.reply(client).starts_with("a high")));
+    });
+}
+
+#[test]
+fn a_new_client_leaves_the_element_to_the_waiter_and_takes_its_next_key() {
+    for_each_pop(|world, both, first, add| {
+        add(world, "b", "low");
+        world.block(0, first);
+        world.settle([0]);
+        add(world, "a", "high");
+        world.block(1, both);
+        world.settle([1]);
+        world.settle([0, 1]);
+        assert_got(world, 0, "high");
+        assert_got(world, 1, "low");
+    });
+}
+
+#[test]
+fn a_woken_client_takes_its_first_key_if_that_was_filled_meanwhile() {
+    for_each_pop(|world, both, _, add| {
+        world.block(0, both);
+        world.settle([0]);
+        add(world, "b", "low");
+        world.tell(0);
+        add(world, "a", "high");
+        world.settle([0]);
+        assert_got(world, 0, "high");
+    });
+}
+
+#[test]
+fn a_woken_client_does_not_overtake_a_waiter_on_its_first_key() {
+    for_each_pop(|world, both, first, add| {
+        for (client, line) in [first, both, both].into_iter().enumerate() {
+            world.block(client, line);
+            world.settle([client]);
+        }
+        add(world, "b", "low");
+        add(world, "a", "high");
+        world.settle([2, 1]);
+        world.settle([2, 1, 0]);
+        assert_got(world, 0, "high");
+        assert_got(world, 1, "low");
+        assert_eq!(world.reply(2), "blocked");
+    });
+}
+
+#[test]
+fn nil_needs_all_keys_empty_at_one_moment() {
+    let mut world = World::new(1);
+    world.run("RPUSH b x");
+    world.block(0, "BLPOP a b 1");
+    world.expire(0);
+    world.hear(0);
+    // The client finds `a` empty, and then `b`, but one of them always has an element.
+    world.tell(0);
+    world.run("RPUSH a y");
+    world.run("LPOP b");
+    world.hear(0);
+    world.clients[0].hears.retain(|told| !matches!(told, Told::Turn(_)));
+    world.settle([0]);
+    assert_eq!(world.reply(0), "a y");
+
+    world.block(0, "BLPOP a b 1");
+    world.expire(0);
+    world.settle([0]);
+    assert_eq!(world.reply(0), "");
+}
+
+#[test]
+fn an_overdue_client_skips_the_queue() {
+    let mut world = World::new(1);
+    world.run("RPUSH a x");
+    world.block(0, "BLPOP a 0");
+    world.hear(0);
+    world.block(1, "BLPOP a 1");
+    world.settle([1]);
+    world.clients[1].call.as_mut().unwrap().skip_queues();
+    world.go_on(1);
+    world.settle([1]);
+    assert_eq!(world.reply(1), "a x");
+}
+
+#[test]
+fn a_woken_stream_reader_gets_the_entries_of_all_its_streams() {
+    for line in ["XREAD BLOCK 0 STREAMS b a $ $", "XREADGROUP GROUP g c BLOCK 0 STREAMS b a > >"] {
+        let mut world = World::new(1);
+        for key in ["a", "b"] {
+            world.run(&format!("XADD {key} 1-0 f old"));
+            world.run(&format!("XGROUP CREATE {key} g $"));
+        }
+        world.block(0, line);
+        world.settle([0]);
+        world.run("XADD a 2-0 f x");
+        world.run("XADD b 2-0 f y");
+        world.settle([0]);
+        assert_eq!(world.reply(0), "b 2-0 f y a 2-0 f x");
+    }
+}
+
+#[test]
+fn group_readers_are_served_in_order_whatever_the_order_of_their_streams() {
+    let read = |streams: &str| format!("XREADGROUP GROUP g c COUNT 1 BLOCK 0 STREAMS {streams}");
+    let mut world = World::new(1);
+    ["a", "b"].iter().for_each(|key| world.run(&format!("XGROUP CREATE {key} g $ MKSTREAM")));
+    world.block(0, &read("b >"));
+    world.settle([0]);
+    for id in 1..4 {
+        ["a", "b"].iter().for_each(|key| world.run(&format!("XADD {key} {id}-0 f v")));
+    }
+    world.block(1, &read("a b > >"));
+    world.block(2, &read("b a > >"));
+    world.settle([1, 2]);
+    world.settle(0..3);
+    let replies = ["b 1-0 f v", "a 1-0 f v b 2-0 f v", "b 3-0 f v a 2-0 f v"];
+    assert_eq!([0, 1, 2].map(|client| world.reply(client)), replies);
 }
 
 #[test]

@@ -104,10 +104,25 @@ fn one_that_was_told_and_does_not_come_is_forgotten() {
     assert_eq!(queue.told(), [2]);
     // It lives after all.
     queue.wait(1, first);
-    assert_eq!(queue.told(), NONE);
-    queue.now += TOLD_MAX_MS;
-    queue.waiters.pass(Millis(queue.now));
-    assert_eq!(queue.told(), [1]);
+    assert_eq!(queue.told(), [1], "it does not wait for a client with a later place");
+}
+
+#[test]
+fn a_client_that_is_behind_is_notified_once_when_the_key_is_emptied() {
+    let mut queue = Queue::default();
+    let first = queue.wait(1, 0);
+    queue.wait(2, 0);
+    assert_eq!(queue.push(1), [1]);
+    let last = queue.wait(3, 0);
+    queue.waiters.note_behind(waiter(1, 3), stand(LIST, last));
+    queue.waiters.leave(waiter(1, 1), stand(LIST, first));
+    queue.waiters.serve(Millis(0), |_| 0);
+    let told = queue.waiters.take_told();
+    assert!(matches!(told[..], [one] if one.client == 3 && one.is_drained()), "{told:?}");
+    assert_eq!(told[0].key_index(), 0);
+    queue.elements = 0;
+    assert_eq!(queue.push(0), NONE);
+    assert_eq!(queue.push(1), [2]);
 }
 
 #[test]
