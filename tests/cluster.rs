@@ -71,6 +71,8 @@ mod peers;
 mod pipelines;
 #[path = "cluster/resources.rs"]
 mod resources;
+#[path = "cluster/scan.rs"]
+mod scan;
 #[path = "cluster/scripts.rs"]
 mod scripts;
 #[path = "cluster/server.rs"]

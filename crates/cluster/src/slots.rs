@@ -16,7 +16,7 @@ use quorate_base::ids::{PartitionId, Slot, TABLES, TableIndex};
 use std::ops::RangeInclusive;
 
 /// How many slots there are.
-pub(crate) const SLOTS: u16 = 16384;
+pub const SLOTS: u16 = 16384;
 
 /// CRC16/XMODEM by tables: the polynomial is 0x1021, nothing is reflected, the start is 0. Table
 /// `n` tells what a byte does that `n` more bytes follow.

@@ -14,7 +14,7 @@ use super::eventual;
 use super::pubsub::PubSubCall;
 use super::rename;
 use super::reply::Reply;
-use super::scan::{self, Walk};
+use super::scan::Walk;
 use super::scripts::ScriptCommand;
 use super::sort;
 use super::spec::{BLOCKING, Data, Merge, NodeFn, Over, Run, SessionFn, Spec, Split};
@@ -196,15 +196,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &Placing<'_>) -> Plan {
             };
             return everywhere(spec, data, merge, locked, partitions, argv, place);
         }
-        Split::Scan => {
-            let partition = scan::route(argv, place.partitions());
-            return Plan::One(place.head_without_keys(data, partition));
-        }
-        Split::Walk => {
-            let partitions = place.partitions();
-            let walk = Walk::new(data.code, argv, place.table, partitions, place.hasher);
-            return Plan::Walk(walk);
-        }
+        Split::Scan | Split::Walk => return Plan::Walk(Walk::new(data.code, argv, place)),
         Split::Slot => {
             return match parse_int(argv.get(2)) {
                 Some(slot @ 0..16384) => {

@@ -1,23 +1,29 @@
 //! Commands that go through all keys of a table: `SCAN`, `KEYS`, `RANDOMKEY`.
 //!
-//! None of them locks anything, and none holds a partition up for longer than [`CELLS_MAX`] cells
-//! take. A cursor of `SCAN` names the partition that goes on, plus one, in its upper sixteen bits,
-//! and a place in that partition's table below ([`quorate_store::table`] tells why it survives
-//! growth); a scan goes from the last partition of the table to the first, so that a partition
-//! names the next one without knowing how many there are. Partition 0 knows that none follows. The
-//! first one of a later storage class does not: it names the last one of the class before, and a
-//! cursor that leads out of the table is the end of its scan. `KEYS` is a scan that the session
-//! drives to its end ([`Walk`]), `RANDOMKEY` a question to one partition after the other until one
-//! has a key.
+//! None of them locks anything. The session drives a [`Walk`] through the partitions in slot order,
+//! and each step visits at most [`CELLS_MAX`] cells of one partition. `SCAN` stops when it has
+//! visited `COUNT` keys, `KEYS` at the end of the table, and `RANDOMKEY` at the first key.
+//!
+//! A `SCAN` cursor has 53 bits, so clients that store it in a double keep it exact:
+//!
+//! ```text
+//!   | slot: 14 bits | place: 39 bits |
+//! ```
+//!
+//! All slots below `slot` are done. The partition that begins at `slot` continues at `place`, a
+//! position in hash order that is valid on every replica ([`quorate_store::table`]). A cursor names no
+//! partition or node, so it stays valid if a partition moves. If a partition splits, the scan continues
+//! at `place` in the first half and then repeats some keys of the second half.
 
-use super::argv::Argv;
+use super::argv::{Argv, ArgvBuf};
+use super::plan::Placing;
 use super::reply::Reply;
 use super::spec::{CommandGroup, DANGEROUS, Doc, NO_KEYS, READONLY, Spec, Split, data};
 use super::{Call, CommandError, NOT_AN_INTEGER, SYNTAX};
 use hashbrown::HashTable;
-use quorate_base::ids::{PartitionId, TableIndex};
+use quorate_base::ids::{PartitionId, Slot, TableIndex};
 use quorate_batch::{Args, Batch, OpCode, OpHead};
-use quorate_cluster::slots::Partitions;
+use quorate_cluster::slots::{Partitions, Ring, SLOTS};
 use quorate_store::glob;
 use quorate_store::number::parse_int;
 use quorate_store::table::CURSOR_BITS;
@@ -57,70 +63,57 @@ const COMPARED_MAX: usize = 4 << 20;
 /// The longest pattern: one key's name is compared with it as a whole, whatever that takes.
 const PATTERN_BYTES_MAX: usize = 1 << 10;
 const LONG_PATTERN: &str = "ERR the pattern is longer than 1024 bytes";
-/// Cells that a step visits when nothing is said.
+/// The default `COUNT`.
 const COUNT_USUAL: usize = 10;
 
-/// A place in the scan of a cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ScanCursor {
-    /// The partition's number plus one; 0 before the first one is known.
-    turn: u64,
-    /// The place in its table.
+/// Keys that one `SCAN` call visits at most, whatever `COUNT` says.
+const PAGE_KEYS_MAX: usize = 16 << 10;
+
+/// A position in the scan of a table. The default is both the beginning and the end.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct ScanCursor {
+    /// The first slot of the partition to continue in.
+    slot: u16,
+    /// The position in that partition's table.
     place: u64,
 }
 
 impl ScanCursor {
-    fn of(partition: PartitionId, place: u64) -> ScanCursor {
-        ScanCursor { turn: u64::from(partition.0) + 1, place }
+    /// Accepts any number. One that was never returned starts somewhere.
+    fn decode(number: u64) -> ScanCursor {
+        let slot = ((number >> CURSOR_BITS) % u64::from(SLOTS)) as u16;
+        ScanCursor { slot, place: number & ((1 << CURSOR_BITS) - 1) }
     }
 
-    /// Where to go on when a partition's table says `place`: in the table, in the partition before
-    /// this one, or nowhere.
-    fn after(partition: PartitionId, place: u64) -> ScanCursor {
-        match place {
-            0 => ScanCursor { turn: u64::from(partition.0), place },
-            place => ScanCursor::of(partition, place),
+    fn encode(self) -> u64 {
+        u64::from(self.slot) << CURSOR_BITS | self.place
+    }
+
+    /// Returns the cursor after a step that ended at `place`, or `None` at the end of the table.
+    fn advance(self, place: u64, ring: Ring) -> Option<ScanCursor> {
+        if place != 0 {
+            return Some(ScanCursor { place, ..self });
         }
-    }
-
-    /// Where it leads, if it is not the beginning.
-    fn partition(self) -> Option<PartitionId> {
-        // A turn has sixteen bits.
-        self.turn.checked_sub(1).map(|partition| PartitionId(partition as u16))
-    }
-
-    pub(super) fn encode(self) -> u64 {
-        self.turn << CURSOR_BITS | self.place
-    }
-
-    /// Reads a cursor as C's `strtoul` does: up to a zero byte, and nothing at all is 0.
-    fn parse(word: &[u8]) -> Option<ScanCursor> {
-        let word = word.split(|byte| *byte == 0).next().unwrap_or_default();
-        let (negative, digits) = match word {
-            [b'-' | b'+'] => return None,
-            [b'-', digits @ ..] => (true, digits),
-            [b'+', digits @ ..] => (false, digits),
-            digits => (false, digits),
-        };
-        let mut number = 0u64;
-        for digit in digits {
-            let digit = u64::from(char::from(*digit).to_digit(10)?);
-            number = number.checked_mul(10)?.checked_add(digit)?;
-        }
-        let number = if negative { number.wrapping_neg() } else { number };
-        Some(ScanCursor { turn: number >> CURSOR_BITS, place: number & ((1 << CURSOR_BITS) - 1) })
+        let slot = ring.slots_of(ring.partition_of(Slot(self.slot))).end() + 1;
+        (slot < SLOTS).then_some(ScanCursor { slot, place })
     }
 }
 
-/// The partition of these that a `SCAN` goes on in. A cursor that leads to none of them, or none at
-/// all, is sent somewhere, to be answered there.
-pub(super) fn route(argv: Argv<'_>, partitions: Partitions) -> PartitionId {
-    let cursor = ScanCursor::parse(argv.get(1)).unwrap_or(ScanCursor { turn: 0, place: 0 });
-    match cursor.partition() {
-        None => partitions.last(),
-        Some(partition) if partitions.contains(partition) => partition,
-        Some(_) => partitions.first(),
+/// Reads a cursor as C's `strtoul` does: up to a zero byte, and nothing at all is 0.
+fn parse_cursor(word: &[u8]) -> Option<u64> {
+    let word = word.split(|byte| *byte == 0).next().unwrap_or_default();
+    let (negative, digits) = match word {
+        [b'-' | b'+'] => return None,
+        [b'-', digits @ ..] => (true, digits),
+        [b'+', digits @ ..] => (false, digits),
+        digits => (false, digits),
+    };
+    let mut number = 0u64;
+    for digit in digits {
+        let digit = u64::from(char::from(*digit).to_digit(10)?);
+        number = number.checked_mul(10)?.checked_add(digit)?;
     }
+    Some(if negative { number.wrapping_neg() } else { number })
 }
 
 /// The options of `SCAN`.
@@ -134,7 +127,7 @@ struct ScanOptions<'a> {
 fn options<'a>(call: &Call<'a>) -> Result<ScanOptions<'a>, &'static str> {
     let args = call.args;
     let mut options = ScanOptions { pattern: None, count: COUNT_USUAL, of_type: None };
-    for at in (1..args.len()).step_by(2) {
+    for at in (2..args.len()).step_by(2) {
         let is = |name: &[u8]| args.get(at).eq_ignore_ascii_case(name) && at + 1 < args.len();
         let word = args.get(at + 1);
         match () {
@@ -155,27 +148,27 @@ fn pattern(word: &[u8]) -> Result<&[u8], &'static str> {
     if word.len() > PATTERN_BYTES_MAX { Err(LONG_PATTERN) } else { Ok(word) }
 }
 
+/// Runs one step in one partition. The arguments are the place, the number of keys that the page may
+/// still visit, and the client's options. The reply is a [`ScanStep`].
 fn scan(call: &mut Call<'_>) {
-    let Some(cursor) = ScanCursor::parse(call.args.get(0)) else {
-        return call.reply.error("ERR invalid cursor");
+    let (Some(mut place), Some(room)) =
+        (parse_cursor(call.args.get(0)), parse_int(call.args.get(1)))
+    else {
+        return call.reply.error(SYNTAX);
     };
     let options = match options(call) {
         Ok(options) => options,
         Err(error) => return call.reply.error(error),
     };
-    if cursor.partition().is_some_and(|partition| partition != call.partition) {
-        call.reply.array(2);
-        call.reply.bulk(b"0");
-        return call.reply.array(0);
-    }
     let mut found = 0;
     let mut elements = Vec::new();
     let mut element = Reply::new(&mut elements, false);
-    let (mut place, mut cells) = (cursor.place, options.count.min(CELLS_MAX));
+    let (mut room, mut cells) = (options.count.min(room as usize), CELLS_MAX);
     let mut compared = 0;
     loop {
-        let few = cells.min(CELLS_AT_ONCE);
+        let few = cells.min(room).clamp(1, CELLS_AT_ONCE);
         place = call.tables.scan(call.table, place, few, &mut |item| {
+            room = room.saturating_sub(1);
             let wanted = options.pattern.is_none_or(|pattern| {
                 glob::matches_counted(pattern, item.key(), false, &mut compared)
             });
@@ -187,13 +180,17 @@ fn scan(call: &mut Call<'_>) {
             }
         });
         cells -= few;
-        if place == 0 || cells == 0 || compared > COMPARED_MAX {
+        if place == 0 || room == 0 || cells == 0 || compared > COMPARED_MAX {
             break;
         }
     }
-    let next = ScanCursor::after(call.partition, place).encode();
-    call.reply.array(2);
-    call.reply.bulk(next.to_string().as_bytes());
+    if call.tables.len(call.table) == 0 {
+        // Deleted keys leave empty segments behind, and those need no visit.
+        place = 0;
+    }
+    call.reply.array(3);
+    call.reply.bulk(itoa::Buffer::new().format(place).as_bytes());
+    call.reply.bulk(itoa::Buffer::new().format(room).as_bytes());
     call.reply.array(found);
     call.reply.raw(&elements);
 }
@@ -214,13 +211,13 @@ impl<'a> ElementScan<'a> {
         args: Args<'a>,
         nothing: impl FnOnce() -> Result<bool, CommandError>,
     ) -> Result<Option<ElementScan<'a>>, CommandError> {
-        let Some(cursor) = ScanCursor::parse(args.get(1)) else {
+        let Some(cursor) = parse_cursor(args.get(1)) else {
             return Err("ERR invalid cursor".into());
         };
         if nothing()? {
             return Ok(None);
         }
-        let mut scan = ElementScan { cursor: cursor.encode(), pattern: None, count: COUNT_USUAL };
+        let mut scan = ElementScan { cursor, pattern: None, count: COUNT_USUAL };
         for at in (2..args.len()).step_by(2) {
             let is = |name: &[u8]| args.get(at).eq_ignore_ascii_case(name) && at + 1 < args.len();
             match () {
@@ -285,12 +282,25 @@ fn randomkey(call: &mut Call<'_>) {
 #[derive(Debug)]
 pub struct Walk {
     table: TableIndex,
+    ring: Ring,
     partitions: Partitions,
     errand: Errand,
 }
 
 #[derive(Debug)]
 enum Errand {
+    /// `SCAN`: one page.
+    Page {
+        options: ArgvBuf,
+        next: Option<ScanCursor>,
+        /// How many more keys the page may visit.
+        room: usize,
+        /// The encoded keys found so far, and their number.
+        keys: Vec<u8>,
+        count: usize,
+    },
+    /// The walk has ended with this error.
+    Failed(Vec<u8>),
     /// `KEYS`: a scan through all partitions.
     Keys {
         pattern: Vec<u8>,
@@ -302,34 +312,41 @@ enum Errand {
         /// The first page of the partition under way, and what is known of its keys.
         first: usize,
         met: Met,
-        failed: Option<Vec<u8>>,
     },
     /// `RANDOMKEY`: partitions from a random one on.
     Random { dice: u64, asked: u16, answer: Option<Vec<u8>> },
 }
 
 impl Walk {
-    /// A walk for a request whose row says [`Split::Walk`].
-    pub(super) fn new(
-        code: OpCode,
-        argv: Argv<'_>,
-        table: TableIndex,
-        partitions: Partitions,
-        hasher: KeyHasher,
-    ) -> Walk {
+    /// Returns the walk for a request whose row says [`Split::Scan`] or [`Split::Walk`].
+    pub(super) fn new(code: OpCode, argv: Argv<'_>, place: &Placing<'_>) -> Walk {
         let errand = match code.0 {
             RANDOMKEY => Errand::Random { dice: 0, asked: 0, answer: None },
-            _ => Errand::Keys {
+            KEYS => Errand::Keys {
                 pattern: argv.get(1).to_vec(),
-                next: Some(ScanCursor::of(partitions.last(), 0)),
+                next: Some(ScanCursor::default()),
                 pages: Vec::new(),
                 count: 0,
                 first: 0,
-                met: Met::new(hasher),
-                failed: None,
+                met: Met::new(place.hasher),
+            },
+            _ => match parse_cursor(argv.get(1)) {
+                Some(cursor) => Errand::Page {
+                    options: argv.from(2).collect(),
+                    next: Some(ScanCursor::decode(cursor)),
+                    room: PAGE_KEYS_MAX,
+                    keys: Vec::new(),
+                    count: 0,
+                },
+                None => Errand::Failed(b"-ERR invalid cursor\r\n".to_vec()),
             },
         };
-        Walk { table, partitions, errand }
+        Walk {
+            table: place.table,
+            ring: place.atlas.ring(),
+            partitions: place.partitions(),
+            errand,
+        }
     }
 
     /// Throws the dice, for those walks that need them: 64 random bits.
@@ -348,14 +365,21 @@ impl Walk {
             resp3: false,
             hash: 0,
         };
+        let mut scan = |cursor: ScanCursor, room: usize, options: Argv<'_>| {
+            let partition = self.partitions.at(self.ring.partition_of(Slot(cursor.slot)).0.into());
+            let (place, room) = (cursor.place.to_string(), room.to_string());
+            let args = [place.as_bytes(), room.as_bytes()];
+            batch.push(head(SCAN, partition), args.into_iter().chain(options.from(0)));
+            Some(partition)
+        };
         match &self.errand {
+            Errand::Failed(_) | Errand::Page { room: 0, .. } => None,
+            Errand::Page { options, next, room, .. } => scan((*next)?, *room, options.argv()),
             Errand::Keys { pattern, next, .. } => {
-                let cursor = (*next)?;
-                let partition = cursor.partition()?;
-                let (at, cells) = (cursor.encode().to_string(), CELLS_MAX.to_string());
-                let args = [at.as_bytes(), b"MATCH", pattern, b"COUNT", cells.as_bytes()];
-                batch.push(head(SCAN, partition), args);
-                Some(partition)
+                let count = PAGE_KEYS_MAX.to_string();
+                let options: ArgvBuf =
+                    [&b"MATCH"[..], pattern, b"COUNT", count.as_bytes()].iter().collect();
+                scan((*next)?, PAGE_KEYS_MAX, options.argv())
             }
             Errand::Random { dice, asked, answer } => {
                 let count = self.partitions.count();
@@ -379,25 +403,24 @@ impl Walk {
                     *answer = Some(reply.to_vec());
                 }
             }
-            Errand::Keys { next, pages, count, first, met, failed, .. } => {
-                let Some((cursor, more, elements)) = page(reply) else {
-                    *next = None;
-                    *failed = Some(match reply {
-                        [b'-', ..] => reply.to_vec(),
-                        _ => b"-ERR a partition's reply is missing or damaged\r\n".to_vec(),
-                    });
-                    return;
-                };
-                let turn = next.map_or(0, |cursor| cursor.turn);
-                // A cursor only ever goes down: whatever a peer answers, the walk ends.
-                let last = u64::from(self.partitions.first().0);
-                *next = Some(cursor).filter(|next| next.turn > last && next.turn <= turn);
-                let goes_on = cursor.turn == turn;
+            Errand::Failed(_) => {}
+            Errand::Page { next, room, keys, count, .. } => {
+                let Some(step) = ScanStep::read(reply) else { return self.fail(reply) };
+                *next = next.and_then(|cursor| cursor.advance(step.place, self.ring));
+                // A step that stops inside its partition has used up one of its budgets.
+                *room = if step.place == 0 { step.room } else { 0 };
+                keys.extend_from_slice(step.keys);
+                *count += step.count;
+            }
+            Errand::Keys { next, pages, count, first, met, .. } => {
+                let Some(step) = ScanStep::read(reply) else { return self.fail(reply) };
+                *next = next.and_then(|cursor| cursor.advance(step.place, self.ring));
+                let goes_on = step.place != 0;
                 if goes_on || pages.len() > *first {
-                    *count += met.add_page(pages, elements);
+                    *count += met.add_page(pages, step.keys);
                 } else {
-                    pages.push(elements.to_vec());
-                    *count += more;
+                    pages.push(step.keys.to_vec());
+                    *count += step.count;
                 }
                 if !goes_on {
                     *first = pages.len();
@@ -407,11 +430,18 @@ impl Walk {
         }
     }
 
+    fn fail(&mut self, reply: &[u8]) {
+        self.errand = Errand::Failed(match reply {
+            [b'-', ..] => reply.to_vec(),
+            _ => b"-ERR a partition's reply is missing or damaged\r\n".to_vec(),
+        });
+    }
+
     /// Takes out what follows the reply of [`Walk::finish`], in pages that may be written one by
     /// one.
     pub fn take_pages(&mut self) -> Vec<Vec<u8>> {
         match &mut self.errand {
-            Errand::Keys { pages, failed: None, .. } => std::mem::take(pages),
+            Errand::Keys { pages, .. } => std::mem::take(pages),
             _ => Vec::new(),
         }
     }
@@ -421,7 +451,10 @@ impl Walk {
         match self.errand {
             Errand::Random { answer: Some(answer), .. } => reply.raw(&answer),
             Errand::Random { answer: None, .. } => reply.nil(),
-            Errand::Keys { failed: Some(failed), .. } => reply.raw(&failed),
+            Errand::Failed(error) => reply.raw(&error),
+            Errand::Page { next, keys, count, .. } => {
+                answer_elements(reply, next.unwrap_or_default().encode(), count, &keys);
+            }
             Errand::Keys { pages, count, .. } => {
                 reply.array(count);
                 pages.iter().for_each(|page| reply.raw(page));
@@ -430,13 +463,38 @@ impl Walk {
     }
 }
 
-/// The parts of a reply to `SCAN`: cursor, number of keys, encoded keys.
-pub(super) fn page(reply: &[u8]) -> Option<(ScanCursor, usize, &[u8])> {
+/// A partition's reply to one step of a scan.
+struct ScanStep<'a> {
+    /// Where the partition continues, or 0 at its end.
+    place: u64,
+    /// How many more keys the page may visit.
+    room: usize,
+    /// The number of matching keys, and their encoding.
+    count: usize,
+    keys: &'a [u8],
+}
+
+impl ScanStep<'_> {
+    fn read(reply: &[u8]) -> Option<ScanStep<'_>> {
+        let (place, rest) = bulk(reply.strip_prefix(b"*3\r\n")?)?;
+        let (room, rest) = bulk(rest)?;
+        let (count, keys) = array(rest)?;
+        let place = parse_cursor(place).filter(|place| place >> CURSOR_BITS == 0)?;
+        Some(ScanStep { place, room: usize::try_from(parse_int(room)?).ok()?, count, keys })
+    }
+}
+
+/// Returns the cursor and the encoded keys of a reply to `SCAN`.
+pub(super) fn page(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     let (cursor, rest) = bulk(reply.strip_prefix(b"*2\r\n")?)?;
-    let rest = rest.strip_prefix(b"*")?;
+    Some((cursor, array(rest)?.1))
+}
+
+/// Returns the length of an encoded array, and the bytes after its header.
+fn array(reply: &[u8]) -> Option<(usize, &[u8])> {
+    let rest = reply.strip_prefix(b"*")?;
     let end = memchr::memchr(b'\r', rest)?;
-    let count = usize::try_from(parse_int(&rest[..end])?).ok()?;
-    Some((ScanCursor::parse(cursor)?, count, rest.get(end + 2..)?))
+    Some((usize::try_from(parse_int(&rest[..end])?).ok()?, rest.get(end + 2..)?))
 }
 
 /// An encoded string and what follows it.
@@ -496,17 +554,17 @@ impl Met {
     }
 }
 
-const _: () = assert!(CURSOR_BITS == 48, "a partition's number fits above a table's cursor");
+const _: () =
+    assert!(SLOTS.ilog2() + CURSOR_BITS <= f64::MANTISSA_DIGITS, "a cursor fits a double");
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::argv::ArgvBuf;
-    use quorate_cluster::slots::{Atlas, Ring};
+    use quorate_cluster::slots::Atlas;
 
     #[test]
     fn cursors_are_read_as_redis_reads_them() {
-        let read = |word: &[u8]| ScanCursor::parse(word).map(ScanCursor::encode);
+        let read = parse_cursor;
         for (word, cursor) in [(&b"0"[..], 0), (b"17", 17), (b"+5", 5), (b"-0", 0), (b"", 0)] {
             assert_eq!(read(word), Some(cursor), "{}", word.escape_ascii());
         }
@@ -520,11 +578,12 @@ mod tests {
     }
 
     /// The reply to a step that found these keys.
-    fn found(next: ScanCursor, keys: &[&str]) -> Vec<u8> {
+    fn found(place: u64, keys: &[&str]) -> Vec<u8> {
         let mut out = Vec::new();
         let mut reply = Reply::new(&mut out, false);
-        reply.array(2);
-        reply.bulk(next.encode().to_string().as_bytes());
+        reply.array(3);
+        reply.bulk(place.to_string().as_bytes());
+        reply.bulk(b"0");
         reply.array(keys.len());
         keys.iter().for_each(|key| reply.bulk(key.as_bytes()));
         out
@@ -534,21 +593,22 @@ mod tests {
     fn a_key_that_several_steps_meet_is_named_once() {
         let atlas = Atlas::new(Ring::new(2), |_| 0);
         let table = TableIndex::default();
-        let partitions = atlas.partitions_of(table);
         let argv_buf: ArgvBuf = ["keys", "*"].iter().collect();
         let hasher = KeyHasher::new(3);
-        let mut walk = Walk::new(OpCode(KEYS), argv_buf.argv(), table, partitions, hasher);
+        let place =
+            Placing { atlas: &atlas, hasher, table, resp3: false, key_bytes_max: usize::MAX };
+        let mut walk = Walk::new(OpCode(KEYS), argv_buf.argv(), &place);
         let steps = [
-            (1, 5, &["a", "b", "$1"][..]),
-            (1, 9, &["b", "c"]),
-            (1, 0, &["a", "", "c", "ab", "d"]),
-            (0, 3, &["a", "e"]),
-            (0, 0, &["e", "f"]),
+            (0, 5, &["a", "b", "$1"][..]),
+            (0, 9, &["b", "c"]),
+            (0, 0, &["a", "", "c", "ab", "d"]),
+            (1, 3, &["a", "e"]),
+            (1, 0, &["e", "f"]),
         ];
         for (partition, place, keys) in steps {
             let mut batch = Batch::new();
             assert_eq!(walk.step(&mut batch), Some(PartitionId(partition)));
-            walk.take(&found(ScanCursor::after(PartitionId(partition), place), keys));
+            walk.take(&found(place, keys));
         }
         assert_eq!(walk.step(&mut Batch::new()), None);
         let pages = walk.take_pages();

@@ -413,7 +413,7 @@ pub enum Split {
     /// Its keys stand behind the word `STREAMS`, each with an id further on: one operation a key, whose
     /// replies are joined. If one of them fails none of them writes.
     Streams,
-    /// Its cursor tells which partition goes on: one a call.
+    /// Its cursor names the slot at which a walk through the partitions continues.
     Scan,
     /// It has no keys and goes from partition to partition, a bounded step at a time.
     Walk,

@@ -442,6 +442,67 @@ fn a_scan_meets_what_is_there_throughout() {
     assert!(fresh > 20_000, "the tables grew and shrank: {fresh}");
 }
 
+/// Returns the cursor and the keys of one `SCAN` call.
+fn scan_page(cluster: &mut Cluster, arguments: &str) -> (u64, Vec<String>) {
+    let reply = reply_of(cluster, &format!("scan {arguments}"));
+    let mut lines = reply.lines().filter(|line| !line.starts_with(['*', '$']));
+    (lines.next().unwrap().parse().unwrap(), lines.map(str::to_string).collect())
+}
+
+#[test]
+fn scan_fills_a_page_across_partitions() {
+    let mut cluster = Cluster::new(16);
+    assert_eq!(scan_page(&mut cluster, "0"), (0, vec![]));
+    reply_of(&mut cluster, "mset a 1 b 2 c 3");
+    for arguments in ["0", "0 count 1000"] {
+        let (cursor, keys) = scan_page(&mut cluster, arguments);
+        assert_eq!((cursor, keys.len()), (0, 3));
+    }
+    for number in 0..20_000 {
+        reply_of(&mut cluster, &format!("set key{number} 1"));
+    }
+    for (count, length) in [(1, 1), (10, 10), (5_000, 5_000), (i64::MAX, 16_384)] {
+        let (cursor, keys) = scan_page(&mut cluster, &format!("0 count {count}"));
+        assert!(cursor != 0 && (length..length + 10).contains(&keys.len()), "{}", keys.len());
+    }
+    // Keys that do not match count as work.
+    assert_ne!(scan_page(&mut cluster, "0 match nothing count 5000").0, 0);
+}
+
+#[test]
+fn scan_of_an_emptied_table_ends_at_once() {
+    let mut cluster = Cluster::new(1);
+    for command in ["set key# 1", "del key#"] {
+        for number in 0..30_000 {
+            reply_of(&mut cluster, &command.replace('#', &number.to_string()));
+        }
+    }
+    assert_eq!(scan_page(&mut cluster, "0"), (0, vec![]));
+}
+
+#[test]
+fn a_scan_cursor_fits_a_double_and_survives_a_split() {
+    let [mut before, mut after] = [64, 128].map(Cluster::new);
+    for number in 0..2_000 {
+        reply_of(&mut before, &format!("set key{number} 1"));
+        reply_of(&mut after, &format!("set key{number} 1"));
+    }
+    for pages_before in [1, 20, 77, 150] {
+        let (mut cursor, mut seen) = (0, std::collections::BTreeSet::new());
+        for page in 0.. {
+            let cluster = if page < pages_before { &mut before } else { &mut after };
+            let keys;
+            (cursor, keys) = scan_page(cluster, &cursor.to_string());
+            assert!(cursor < 1 << 53);
+            seen.extend(keys);
+            if cursor == 0 {
+                break;
+            }
+        }
+        assert_eq!(seen.len(), 2_000, "split after {pages_before} pages");
+    }
+}
+
 #[test]
 fn a_scan_is_told_what_to_pass_over() {
     let mut cluster = Cluster::new(3);

@@ -29,7 +29,7 @@
 //!
 //! # Scanning
 //!
-//! A cursor is a place in the order of (top 31 bits of the hash, tag), in which segments are
+//! A cursor is a place in the order of (top 22 bits of the hash, tag), in which segments are
 //! intervals. It names a segment by the prefix that its items' hashes share, and a tag: what lies
 //! in segments before that one has been visited, and in that one each item with a lesser tag. It
 //! survives every change of the table. Suppose an item is there throughout the scan.
@@ -64,8 +64,9 @@ use segment::{CELLS_SPLIT, Segment};
 /// A scan's cursor is less than two to this power: the bits above are the caller's.
 pub const CURSOR_BITS: u32 = PREFIX_BITS + 1 + TAG_BITS;
 
-/// Bits of the hash that the directory may use at most.
-pub(super) const PREFIX_BITS: u32 = 31;
+/// Bits of the hash that the directory may use at most. That is enough for about three billion items;
+/// beyond them segments grow. More bits would make cursors too large for clients that use doubles.
+pub(super) const PREFIX_BITS: u32 = 22;
 /// Bits of the hash that a cell keeps.
 pub(super) const TAG_BITS: u32 = 16;
 

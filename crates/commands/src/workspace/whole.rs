@@ -3,10 +3,10 @@
 //! The partitions answer as of before the script. Their answers are corrected by what it has changed since.
 
 use super::{Obstacle, Workspace};
-use crate::argv::Argv;
+use crate::argv::{Argv, ArgvBuf};
 use crate::plan::{DAMAGED, Placing, integer};
 use crate::reply::Reply;
-use crate::scan::{self, bulk, page};
+use crate::scan::{self, Walk, bulk, page};
 use crate::server::flushes;
 use crate::spec::Spec;
 use crate::{Redis, SYNTAX};
@@ -117,13 +117,20 @@ impl Workspace {
         };
         let count =
             option(b"count").and_then(parse_int).unwrap_or(0).max(SCAN_COUNT_MIN).to_string();
-        let mut args: Vec<&[u8]> = argv.from(1).collect();
+        let mut words: ArgvBuf = argv.from(0).collect();
         if argv.len().is_multiple_of(2) {
-            args.extend([b"count", count.as_bytes()]);
+            words.push(b"count");
+            words.push(count.as_bytes());
         }
-        let partition = scan::route(argv, place.partitions());
-        let told = glance([partition].into_iter(), code, &args, place, source)?.concat();
-        let Some((cursor, _, found)) = page(&told) else {
+        open(place.partitions(), source)?;
+        let (mut walk, mut step) = (Walk::new(code, words.argv(), place), Batch::new());
+        while walk.step(&mut step).is_some() {
+            walk.take(source.glance(&step.op(0)).ok_or(Obstacle::Lacks)?);
+            step.clear();
+        }
+        let mut told = Vec::new();
+        walk.finish(&mut Reply::new(&mut told, false));
+        let Some((cursor, found)) = page(&told) else {
             match Redis::has_failed(&told) {
                 true => reply.raw(&told),
                 false => reply.error(DAMAGED),
@@ -135,11 +142,11 @@ impl Workspace {
                 && option(b"type")
                     .is_none_or(|name| name.eq_ignore_ascii_case(holds.name().as_bytes()))
         };
-        let (changes, cursor) = (self.changes(place.table, source), cursor.encode());
+        let changes = self.changes(place.table, source);
         reply.array(2);
-        reply.bulk(cursor.to_string().as_bytes());
+        reply.bulk(cursor);
         // The keys that the script has made come with the last page.
-        list(&corrected(names(found), &changes, cursor == 0, wanted), reply);
+        list(&corrected(names(found), &changes, cursor == b"0", wanted), reply);
         Ok(())
     }
 
