@@ -40,6 +40,8 @@ mod disks;
 mod durability;
 #[path = "cluster/eventual.rs"]
 mod eventual;
+#[path = "cluster/expiry.rs"]
+mod expiry;
 #[path = "cluster/failover.rs"]
 mod failover;
 #[cfg(feature = "failpoints")]

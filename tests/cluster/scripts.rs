@@ -212,7 +212,7 @@ fn a_script_that_fails_on_every_guess_gets_its_keys_one_by_one() {
 }
 
 /// Has an endless function hold a key, until `FUNCTION KILL`.
-fn hold(cluster: &Cluster, node: u16, key: &str) -> Client {
+pub fn hold(cluster: &Cluster, node: u16, key: &str) -> Client {
     let mut holder = cluster.connect(node);
     load_function(&mut holder, ENDLESS);
     holder.send(&["FCALL", "f", "1", key]);

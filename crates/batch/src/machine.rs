@@ -75,6 +75,12 @@ pub trait Machine: 'static {
         false
     }
 
+    /// Returns whether the operation sets an expiry or returns a TTL. All such operations of a
+    /// transaction must run at the same timestamp.
+    fn uses_clock(_: &Op<'_>) -> bool {
+        false
+    }
+
     /// Whether the operation may look at keys that it does not name.
     fn roams(_: &Op<'_>) -> bool {
         false

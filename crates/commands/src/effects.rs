@@ -7,6 +7,7 @@
 //! ```text
 //! | stamp, 8 | code, 2 |  the command's arguments ..
 //! | stamp, 8 | STATE   |  key | events | expiry, 0 or 8 | encoding and content, empty if it is gone
+//! | stamp, 8 | POSTPONE |  key | milliseconds, 8 | whether for the key itself, 1 | hash fields ..
 //! ```
 
 use super::spec::{self, DENYOOM, NO_KEYS, SCRIPTING, Spec, Split, WRITE, reaching};
@@ -15,7 +16,7 @@ use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::machine::Machine;
 use quorate_batch::{Args, Batch, Op, OpCode, OpHead};
 use quorate_store::key_state::{HeldValue, KeyState};
-use quorate_store::tables::Access;
+use quorate_store::tables::{Access, KeyRef};
 use quorate_store::value::{Encoding, ValueBuf};
 
 /// An effect that is taken however scarce memory is.
@@ -25,6 +26,8 @@ pub(super) const GROWING_EFFECT: OpCode = OpCode(471);
 
 /// In the place of a command's code: the state of a key follows.
 const STATE: OpCode = OpCode(0);
+/// A pseudo-command that postpones the expiry of a key or of hash fields; see [`ttl`](super::ttl).
+const POSTPONE: OpCode = OpCode(u16::MAX);
 
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
@@ -68,6 +71,20 @@ pub(super) fn push_state(
     push(effects, kind, (OpHead { code: STATE, ..head }, stamp), args.into_iter());
 }
 
+/// Appends the effect that postpones the expiry of hash fields by `ms`, and that of the `whole_key`.
+pub(super) fn push_postponement(
+    effects: &mut Batch,
+    (partition, key, stamp): (PartitionId, KeyRef<'_>, Millis),
+    ms: u64,
+    whole_key: bool,
+    fields: &[&[u8]],
+) {
+    let head = OpHead { code: POSTPONE, partition, table: key.table, resp3: false, hash: key.hash };
+    let (ms, whole_key) = (ms.to_le_bytes(), [u8::from(whole_key)]);
+    let args = [key.name, &ms, &whole_key].into_iter().chain(fields.iter().copied());
+    push(effects, EFFECT, (head, stamp), args);
+}
+
 /// An effect that changes nothing. A script that only reads waits for it where it needs the log.
 pub fn nothing(partition: PartitionId) -> Batch {
     let mut batch = Batch::new();
@@ -80,13 +97,19 @@ fn read(args: Args<'_>) -> Option<(Millis, OpCode, Args<'_>)> {
     let (stamp, code) = args.get(0).split_first_chunk()?;
     let code = OpCode(u16::from_le_bytes(code.try_into().ok()?));
     let is_command = spec::by_code(code).is_some_and(|(spec, _)| spec.flags & SCRIPTING == 0);
-    (is_command || code == STATE).then(|| (Millis(u64::from_le_bytes(*stamp)), code, args.tail(1)))
+    (is_command || matches!(code, STATE | POSTPONE))
+        .then(|| (Millis(u64::from_le_bytes(*stamp)), code, args.tail(1)))
+}
+
+/// Returns the timestamp and the command of an effect.
+pub(super) fn command<'a>(effect: &Op<'a>) -> Option<(Millis, Op<'a>)> {
+    let (stamp, code, args) = read(effect.args)?;
+    Some((stamp, Op { head: OpHead { code, ..effect.head }, args }))
 }
 
 /// The command of an effect that needs memory.
 pub(super) fn growing_command<'a>(effect: &Op<'a>) -> Option<Op<'a>> {
-    let (_, code, args) = (effect.head.code == GROWING_EFFECT).then(|| read(effect.args))??;
-    Some(Op { head: OpHead { code, ..effect.head }, args })
+    Some((effect.head.code == GROWING_EFFECT).then(|| command(effect))??.1)
 }
 
 fn read_state(table: TableIndex, args: Args<'_>) -> Option<KeyState> {
@@ -102,7 +125,7 @@ fn read_state(table: TableIndex, args: Args<'_>) -> Option<KeyState> {
 
 fn reach(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {
     match read(args) {
-        Some((_, STATE, args)) => visit(table, args.get(0)),
+        Some((_, STATE | POSTPONE, args)) => visit(table, args.get(0)),
         Some((_, code, args)) => {
             let head = OpHead { table, ..OpHead::without_keys(code, PartitionId(0)) };
             Redis::keys(&Op { head, args }, visit);
@@ -118,7 +141,29 @@ fn apply(call: &mut Call<'_>) {
     if code == STATE {
         return read_state(call.table, args).into_iter().for_each(|one| call.tables.install(one));
     }
+    if code == POSTPONE {
+        return postpone(call, args);
+    }
     let Call { partition, table, hash, .. } = *call;
     let op = Op { head: OpHead { code, partition, table, resp3: false, hash }, args };
     call.reply.discard(|reply| Redis::run(&op, call.tables, stamp, reply));
+}
+
+#[cold]
+fn postpone(call: &mut Call<'_>, args: Args<'_>) {
+    let Ok(ms) = args.get(1).try_into().map(u64::from_le_bytes) else { return };
+    let later = |at: Millis| Some(Millis(at.0.saturating_add(ms)).min(Millis::LATEST));
+    let key = KeyRef { table: call.table, hash: call.hash, name: args.get(0) };
+    let expires = call.tables.peek(key.table, key.hash, key.name).and_then(|item| item.expires());
+    if let Some(at) = expires.filter(|_| args.get(2) == [1]) {
+        call.tables.set_expiry(key.table, key.hash, key.name, later(at));
+    }
+    // A key of another type has no fields to postpone.
+    let _ = call.tables.edit_hash(key, |hash| {
+        for field in args.iter().skip(3) {
+            if let Some(at) = hash.as_ref().look(field).and_then(|(_, expires)| expires) {
+                hash.set_expiry(field, later(at));
+            }
+        }
+    });
 }

@@ -57,6 +57,7 @@ mod strings;
 mod tests;
 pub mod tracking;
 pub mod transaction;
+pub mod ttl;
 mod waits;
 pub mod workspace;
 
@@ -184,6 +185,10 @@ impl Machine for Redis {
     fn repeats(code: OpCode) -> bool {
         let names = ["srandmember", "hrandfield", "zrandmember", "sort", "sort_ro"];
         spec::by_code(code).is_some_and(|(spec, _)| names.contains(&spec.name))
+    }
+
+    fn uses_clock(op: &Op<'_>) -> bool {
+        ttl::uses_clock(op)
     }
 
     fn roams(op: &Op<'_>) -> bool {

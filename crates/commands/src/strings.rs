@@ -171,7 +171,7 @@ impl Unit {
     }
 
     /// The moment that `number` names, in Redis's order of checks, or nothing if it is none.
-    fn moment(self, number: i64, now: Millis) -> Option<Millis> {
+    pub(super) fn moment(self, number: i64, now: Millis) -> Option<Millis> {
         let scaled = match self {
             Unit::Seconds | Unit::UnixSeconds => number.checked_mul(1000)?,
             Unit::Milliseconds | Unit::UnixMilliseconds => number,

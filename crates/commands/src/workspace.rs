@@ -15,6 +15,7 @@ use super::plan::{self, Placing, Plan};
 use super::reply::Reply;
 use super::spec::{DENYOOM, STREAM_BLOCKS, STRETCHES, Spec};
 use super::{Redis, refusal_text, with_block_size};
+use super::ttl::ScriptTtls;
 use hashbrown::HashTable;
 use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex};
 use quorate_batch::machine::{Effort, Machine, Scope};
@@ -56,6 +57,8 @@ pub struct Workspace {
     /// The command under way.
     command: Batch,
     effects: Batch,
+    /// Effects that were replaced by the final states of their keys.
+    replaced: Batch,
     /// The code of the effects. As in Redis, the first write decides whether the script needs memory.
     kind: Option<OpCode>,
     emptied: [bool; TABLES],
@@ -95,6 +98,7 @@ impl Workspace {
             names: Vec::new(),
             command: Batch::new(),
             effects: Batch::new(),
+            replaced: Batch::new(),
             kind: None,
             emptied: [false; TABLES],
             effort: Effort::default(),
@@ -275,6 +279,12 @@ impl Workspace {
         &self.effects
     }
 
+    /// Records the TTLs that the run has set.
+    pub fn record_ttls(&self, ttls: &mut ScriptTtls) {
+        ttls.record(&self.replaced);
+        ttls.record(&self.effects);
+    }
+
     /// Bytes by which it has stretched values, beyond those of its effects.
     pub fn grown(&self) -> usize {
         self.grown
@@ -304,7 +314,8 @@ impl Workspace {
     /// Forgets the run.
     pub fn clear(&mut self) {
         let buffers = self.names.capacity() + self.effects.capacity() + self.command.capacity();
-        if self.copies.capacity() > KEPT_KEYS_MAX || buffers > KEPT_BYTES_MAX {
+        let is_large = self.copies.capacity() > KEPT_KEYS_MAX || buffers > KEPT_BYTES_MAX;
+        if is_large || !self.replaced.is_empty() {
             let thresholds = self.scratch.thresholds();
             *self = Workspace::new(self.scratch.hasher(), self.bytes_max);
             return self.set_thresholds(thresholds);

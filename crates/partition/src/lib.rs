@@ -462,7 +462,10 @@ impl<M: Machine> Partition<M> {
             }
             if let Some(expired) = self.replica.expired() {
                 for (table, key) in expired {
-                    self.replica.apply(Mutation::Expire(table, &key), stamp, &mut Vec::new());
+                    // The holder of a read lock may still read the key at an earlier timestamp.
+                    if !self.locks.blocks(table, &key, Access::Write) {
+                        self.replica.apply(Mutation::Expire(table, &key), stamp, &mut Vec::new());
+                    }
                 }
             }
             return Took::Done;
@@ -489,6 +492,12 @@ impl<M: Machine> Partition<M> {
     #[inline]
     fn stamp(&mut self, now: Now) -> Millis {
         self.stamps.next(now, self.replica.stamped())
+    }
+
+    /// Returns the stamp for a transaction: its `pinned` timestamp, or else the present one.
+    fn stamp_for(&mut self, pinned: Option<Millis>, now: Now) -> Millis {
+        let present = self.stamp(now);
+        pinned.map_or(present, |pinned| self.stamps.raise(pinned))
     }
 
     /// Whether clients wait for a key that has changed.

@@ -37,11 +37,11 @@ use quorate_store::collection::Thresholds;
 use quorate_store::key_state::KeyState;
 use quorate_store::pages::Damaged;
 use quorate_store::tables::Access;
-use quorate_store::tables::{KeyHasher, Tables};
+use quorate_store::tables::{Expiries, KeyHasher, Tables};
 use quorate_store::waiters::{Waiter, Waiters};
 use quorate_store::watches::Watches;
 use quorate_txn::maps::TxnMap;
-use quorate_txn::protocol::{Claim, Granule, Knowledge, Prepare, Verdict, Watched};
+use quorate_txn::protocol::{Claim, Granule, Knowledge, Mode, Prepare, Verdict, Watched};
 use std::marker::PhantomData;
 
 /// One change of a replica, as the log holds it.
@@ -283,6 +283,19 @@ impl<M: Machine> Replica<M> {
             Granule::Whole => None,
         });
         keys.map(|(table, key)| self.tables.image(table, key)).collect()
+    }
+
+    /// Returns the expiry of the claimed keys as of `stamp`, for a grant in this mode.
+    pub(crate) fn expiries(&self, claims: &[Claim], mode: Mode, stamp: Millis) -> Expiries {
+        let each = claims.iter().map(|claim| match &claim.granule {
+            Granule::Key(table, key) => self.tables.expiries(*table, key, stamp),
+            // A script may go on to read any key of the partition, and any of them may expire next.
+            Granule::Whole if matches!(mode, Mode::Interactive { .. }) => {
+                Expiries { next: Some(Millis(stamp.0.saturating_add(1))), any_missing: false }
+            }
+            Granule::Whole => Expiries::default(),
+        });
+        each.fold(Expiries::default(), Expiries::merge)
     }
 
     /// Whether none of the watched keys has changed since its watcher was told its version. One

@@ -332,6 +332,7 @@ fn prepare_from(
     let (primary_life, done_below) = (Incarnation(args.key("life", 1)?), args.key("below", 0)?);
     let (synced, voters) = (args.key("synced", false)?, args.key("voters", 0)?);
     let is_direct = args.key("direct", false)?;
+    let pinned = Some(quorate_base::ids::Millis(args.key("pinned", 0)?));
     let mut share = share(args, own, hasher, versions)?;
     share.claims.extend(images.iter().map(|image| Claim {
         granule: Granule::Key(image.table, image.key.clone()),
@@ -350,7 +351,7 @@ fn prepare_from(
         primary_life,
         participants: participants.into(),
         voters,
-        checked: None,
+        checked: pinned.filter(|stamp| stamp.0 > 0),
         synced,
         term: (term > 0).then_some(Term(term)),
         work,
@@ -438,6 +439,7 @@ fn to_coordinator(message: &ToCoordinator) -> String {
         ToCoordinator::Busy { txn } => format!("{} meets a busy script", name(*txn)),
         ToCoordinator::Stuck { txn } => format!("{} meets an intent in doubt", name(*txn)),
         ToCoordinator::Lengthy { txn } => format!("{} may have long replies", name(*txn)),
+        ToCoordinator::Expiring { txn } => format!("{} needs a timestamp", name(*txn)),
         ToCoordinator::Pending { txn, .. } => format!("the poll of {} has arrived", name(*txn)),
         ToCoordinator::Decided { txn, verdict } => {
             format!("{} is decided: {}", name(*txn), ended(*verdict))

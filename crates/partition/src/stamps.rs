@@ -15,9 +15,16 @@
 //!   since the last stamp. If it comes to lead, it asks the other replicas, and goes on from what
 //!   any of them has counted. Where none has, as after a loss of power everywhere, it takes the word
 //!   of its wall clock, once: the time without a leader counts for every key.
+//! - A transaction may raise stamps to its own timestamp, by at most [`RAISE_MAX_MS`]. They then stand
+//!   still until the clock catches up. The clock itself does not move: partitions would otherwise push
+//!   each other ahead by their rounding errors.
 
 use quorate_base::ids::{Millis, Now};
 use quorate_base::rules::{Rule, kept};
+use quorate_txn::coordinator::SKEW_MAX_MS;
+
+/// The furthest that a transaction moves stamps ahead of the clock: the skew, plus measurement error.
+const RAISE_MAX_MS: u64 = 4 * SKEW_MAX_MS;
 
 /// Stamps run at most one part in so many slower or faster than real time.
 pub(crate) const SLEW_PART: u64 = 10;
@@ -47,6 +54,8 @@ pub(crate) struct Stamps {
     /// The latest that was given out, and for which moment.
     latest: Millis,
     looked: Now,
+    /// The partition's clock at `looked`. It is behind `latest` only after [`Stamps::raise`].
+    clock: Millis,
     /// None: how much time has passed since the latest stamp cannot be known here.
     anchor: Option<Anchor>,
 }
@@ -57,19 +66,22 @@ impl Stamps {
     pub(crate) fn next(&mut self, now: Now, applied: Millis) -> Millis {
         if now != self.looked || applied > self.latest {
             self.advance(now, applied);
+            self.latest = self.latest.max(self.clock);
         }
         self.latest
     }
 
     fn advance(&mut self, now: Now, applied: Millis) {
         self.looked = now;
-        self.latest = self.latest.max(applied);
+        if applied > self.latest {
+            self.clock = applied;
+        }
         if !kept(Rule::StampJumpsAreBounded) {
-            self.latest = self.latest.max(now.wall);
+            self.clock = self.clock.max(now.wall);
         }
         let Some(anchor) = self.anchor else {
-            self.latest = self.latest.max(now.wall);
-            self.anchor = Some(Anchor { stamp: self.latest, mono: now.mono });
+            self.clock = self.clock.max(now.wall);
+            self.anchor = Some(Anchor { stamp: self.clock, mono: now.mono });
             return;
         };
         let elapsed = now.mono.saturating_sub(anchor.mono);
@@ -80,15 +92,24 @@ impl Stamps {
         };
         let most = Millis(steady.0.saturating_add(slack));
         let least = Millis(steady.0.saturating_sub(slack));
-        self.latest = self.latest.max(now.wall.clamp(least, most));
-        if elapsed >= WINDOW_MS || self.latest > most {
-            self.anchor = Some(Anchor { stamp: self.latest, mono: now.mono });
+        self.clock = self.clock.max(now.wall.clamp(least, most));
+        if elapsed >= WINDOW_MS || self.clock > most {
+            self.anchor = Some(Anchor { stamp: self.clock, mono: now.mono });
         }
+    }
+
+    /// Raises stamps to a transaction's timestamp. Returns the timestamp to use, which is lower only if
+    /// the requested one is more than [`RAISE_MAX_MS`] ahead. Call [`Stamps::next`] first.
+    pub(crate) fn raise(&mut self, stamp: Millis) -> Millis {
+        let limit = Millis(self.clock.0.saturating_add(RAISE_MAX_MS));
+        self.latest = self.latest.max(stamp.min(limit));
+        stamp.min(self.latest)
     }
 
     /// No stamp is given that is not later than this one.
     pub(crate) fn pass(&mut self, stamp: Millis) {
-        self.latest = self.latest.max(Millis(stamp.0.saturating_add(1)));
+        self.clock = self.clock.max(Millis(stamp.0.saturating_add(1)));
+        self.latest = self.latest.max(self.clock);
     }
 
     /// A follower has applied an entry with this stamp at `mono`. It may be an old one: whatever it
@@ -166,6 +187,19 @@ mod tests {
             advanced(&mut Stamps::default(), 10_000, YEAR as i64)
         });
         assert!(jumps > YEAR);
+    }
+
+    #[test]
+    fn transactions_raise_stamps_without_speeding_up_the_clock() {
+        let (mut stamps, mut applied) = (Stamps::default(), Millis(0));
+        for passed in 0..5_000 {
+            let stamp = stamps.next(at(START + passed, passed), applied);
+            applied = stamps.raise(Millis(stamp.0 + 2));
+            assert!(applied.0 <= START + passed + RAISE_MAX_MS);
+        }
+        assert_eq!(stamps.next(at(START + 5_000, 5_000), applied), applied);
+        assert_eq!(stamps.next(at(START + 5_300, 5_300), applied).0, START + 5_300);
+        assert_eq!(stamps.raise(Millis(START)), Millis(START));
     }
 
     #[test]

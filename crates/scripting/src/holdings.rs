@@ -7,6 +7,7 @@ use hashbrown::HashTable;
 use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex};
 use quorate_batch::source::{KeyChange, KeySource, TableChanges};
 use quorate_batch::{Batch, Op};
+use quorate_commands::ttl::ScriptTtls;
 use quorate_commands::workspace::{SCRIPT_KEYS_MAX, Workspace};
 use quorate_store::key_state::{HeldValue, KeyState};
 use quorate_store::tables::{Access, KeyHasher, KeyRef};
@@ -52,10 +53,16 @@ pub(super) struct Holdings {
     emptied: [bool; TABLES],
     lacks: BTreeMap<PartitionId, Share>,
     latest: Millis,
-    /// By the monotonic clock: when the first and the last keys were shown, and when the first one expires.
+    /// By the monotonic clock: when the first and the last keys were shown, and when `latest` was.
     first_heard: u64,
     last_heard: u64,
-    first_due: u64,
+    latest_heard: u64,
+    /// The transaction's timestamp, and how many of the first `keys` have been moved forward to it.
+    common: (Millis, usize),
+    /// False if a key may have expired between two rounds.
+    is_consistent: bool,
+    /// Whether commands that must share a timestamp may have run at different ones.
+    is_mixed: bool,
     /// Bytes of the keys' names, and how many there may be.
     name_bytes: usize,
     bytes_max: usize,
@@ -65,11 +72,14 @@ pub(super) struct Holdings {
 
 #[derive(Clone, Debug)]
 struct HeldKey {
+    partition: PartitionId,
     table: TableIndex,
     hash: u64,
     name: Vec<u8>,
     stamp: Millis,
     was_there: bool,
+    /// Its expiry when it was shown.
+    old_expiry: Option<Millis>,
     holds: Option<HeldValue>,
     /// What runs that guess have left in it.
     guess: Option<Option<HeldValue>>,
@@ -97,7 +107,10 @@ impl Holdings {
             latest: Millis(0),
             first_heard: u64::MAX,
             last_heard: 0,
-            first_due: u64::MAX,
+            latest_heard: 0,
+            common: (Millis(0), 0),
+            is_consistent: true,
+            is_mixed: false,
             name_bytes: 0,
             bytes_max,
             opened: Vec::new(),
@@ -109,9 +122,26 @@ impl Holdings {
         *self = Holdings::new(self.hasher, self.access, self.bytes_max);
     }
 
+    /// Takes the keys of one round, and moves all keys forward to its timestamp. `has_run` says that
+    /// commands which must share a timestamp with later ones have run already.
+    pub(super) fn take_round(&mut self, shown: Vec<Showing>, has_run: bool) {
+        let (before, is_first) = (self.latest, self.first_heard == u64::MAX);
+        let is_common = shown.is_sorted_by(|one, other| one.stamp == other.stamp);
+        shown.into_iter().for_each(|showing| self.take(showing));
+        let has_advanced = self.latest > before;
+        if has_advanced {
+            self.latest_heard = self.last_heard;
+        }
+        if is_common && self.is_consistent {
+            self.common = (self.latest, self.keys.len());
+        }
+        self.is_mixed |= !is_first && (!is_common || has_advanced && has_run);
+    }
+
     /// Takes what a partition shows of what was lacking.
-    pub(super) fn take(&mut self, showing: Showing) {
-        let Showing { partition, is_whole, stamp, heard, images, replies } = showing;
+    fn take(&mut self, showing: Showing) {
+        let Showing { partition, is_whole, stamp, heard, is_consistent, images, replies } = showing;
+        self.is_consistent &= is_consistent;
         (self.first_heard, self.last_heard) =
             (self.first_heard.min(heard), self.last_heard.max(heard));
         self.latest = self.latest.max(stamp);
@@ -127,11 +157,8 @@ impl Holdings {
             if self.find(key).is_some() {
                 continue;
             }
-            if let Some(expires) = held.as_ref().and_then(|held| held.expires) {
-                let due = heard.saturating_add(expires.0.saturating_sub(stamp.0));
-                self.first_due = self.first_due.min(due);
-            }
-            let at = self.add(key, stamp);
+            let at = self.add(partition, key, stamp);
+            self.keys[at].old_expiry = held.as_ref().and_then(|held| held.expires);
             self.keys[at].was_there = held.is_some();
             self.keys[at].holds = held.filter(|_| !self.emptied[table.index()]).map(|held| {
                 HeldValue { value: held.value.unpacked(self.hasher), expires: held.expires }
@@ -141,9 +168,38 @@ impl Holdings {
 
     /// Whether time has told on the first keys while the last ones were locked. It stands still in a table
     /// that is looked through.
-    pub(super) fn is_stale(&self) -> bool {
-        let fresh_until = self.first_due.min(self.first_heard.saturating_add(MOMENT_MS));
-        self.last_heard >= fresh_until && self.glances.is_empty()
+    pub(super) fn is_stale(&self, sets_ttls: bool) -> bool {
+        let is_slow = self.last_heard >= self.first_heard.saturating_add(MOMENT_MS);
+        (is_slow || !self.is_consistent || self.is_mixed && sets_ttls) && self.glances.is_empty()
+    }
+
+    /// Appends the effects that make `ttls` count from `mono`, a time of the monotonic clock.
+    pub(super) fn postpone(
+        &self,
+        ttls: &ScriptTtls,
+        mono: u64,
+        writes: &mut BTreeMap<PartitionId, Batch>,
+    ) {
+        let ms = mono.saturating_sub(self.latest_heard);
+        if !ttls.are_shortened_by(ms) {
+            return;
+        }
+        for (at, key) in self.keys.iter().enumerate() {
+            let Some(held) = &key.holds else { continue };
+            let name = KeyRef { table: key.table, hash: key.hash, name: &key.name };
+            ttls.postpone(
+                (key.partition, name, self.stamp(at)),
+                (held, key.old_expiry),
+                ms,
+                writes,
+            );
+        }
+    }
+
+    /// Returns the timestamp at which commands run on the key at this place.
+    fn stamp(&self, at: usize) -> Millis {
+        let (common, count) = self.common;
+        if at < count { common } else { self.keys[at].stamp }
     }
 
     /// Whether a run has met something that is lacking.
@@ -194,15 +250,17 @@ impl Holdings {
         self.index.find(key.hash, is_it).copied()
     }
 
-    fn add(&mut self, key: KeyRef<'_>, stamp: Millis) -> usize {
+    fn add(&mut self, partition: PartitionId, key: KeyRef<'_>, stamp: Millis) -> usize {
         let (KeyRef { table, hash, .. }, name, at) = (key, key.name.to_vec(), self.keys.len());
         self.name_bytes += name.len();
         self.keys.push(HeldKey {
+            partition,
             table,
             hash,
             name,
             stamp,
             was_there: false,
+            old_expiry: None,
             holds: None,
             guess: None,
         });
@@ -223,19 +281,18 @@ impl KeySource for HeldSource<'_, '_> {
     fn open(&mut self, partition: PartitionId, key: KeyRef<'_>) -> Option<Millis> {
         let HeldSource(held, on_lack) = self;
         if let Some(at) = held.find(key) {
-            return Some(held.keys[at].stamp);
+            return Some(held.stamp(at));
         }
         if held.keys.len() >= SCRIPT_KEYS_MAX || held.name_bytes > held.bytes_max {
             return None;
         }
         held.lack(partition, Granule::Key(key.table, key.name.to_vec()));
         if let OnLack::Fetch(fetch) = on_lack {
-            fetch(std::mem::take(&mut held.lacks))?
-                .into_iter()
-                .for_each(|showing| held.take(showing));
-            return held.find(key).map(|at| held.keys[at].stamp);
+            let shown = fetch(std::mem::take(&mut held.lacks))?;
+            held.take_round(shown, true);
+            return held.find(key).map(|at| held.stamp(at));
         }
-        held.add(key, held.latest);
+        held.add(partition, key, held.latest);
         matches!(on_lack, OnLack::Guess).then_some(held.latest)
     }
 
@@ -269,8 +326,10 @@ impl KeySource for HeldSource<'_, '_> {
     }
 
     fn changes(&self, table: TableIndex) -> TableChanges {
-        let keys = self.0.keys.iter().filter(|key| key.table == table).map(|key| {
-            let live = key.latest().filter(|held| held.expires.is_none_or(|at| at > key.stamp));
+        let keys = self.0.keys.iter().enumerate().filter(|(_, key)| key.table == table);
+        let keys = keys.map(|(place, key)| {
+            let stamp = self.0.stamp(place);
+            let live = key.latest().filter(|held| held.expires.is_none_or(|at| at > stamp));
             let holds = live.map(|held| held.value.borrow().encoding().value_type());
             (key.name.clone(), KeyChange { was_there: key.was_there, holds })
         });

@@ -13,9 +13,10 @@ use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, Replies};
 use quorate_commands::reply::Reply;
 use quorate_commands::scripts::CALL;
+use quorate_commands::ttl::ScriptTtls;
 use quorate_commands::workspace::{REPLAY_MAX, REPLAY_SHORT, ReplayTime};
 use quorate_store::tables::Access;
-use quorate_txn::coordinator::Showing;
+use quorate_txn::coordinator::{NextStep, Showing};
 use quorate_txn::protocol::{Claim, Granule, Share, Watched};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,6 +68,7 @@ struct DoneCalls {
     grown: Effort,
     replay: ReplayTime,
     habits: Vec<Habit>,
+    ttls: ScriptTtls,
     /// How often the next call has lacked something.
     rounds: u32,
 }
@@ -136,7 +138,16 @@ impl Job {
             self.done = DoneCalls::default();
             (self.refreshes, self.is_fresh) = (0, false);
         }
-        shown.into_iter().for_each(|showing| self.holdings.take(showing));
+        self.holdings.take_round(shown, self.manner.is_atomic && self.place() > 0);
+    }
+
+    /// Completes the effects of [`JobNeeds::Commit`] at `mono`, a time of the monotonic clock: the TTLs
+    /// that the calls have set count from then.
+    pub fn seal(&mut self, mut writes: BTreeMap<PartitionId, Batch>, mono: u64) -> NextStep {
+        self.holdings.postpone(&self.done.ttls, mono, &mut writes);
+        // While there are copies, a change of the original has to copy the blocks that it touches.
+        self.holdings.clear();
+        NextStep::Commit(writes)
     }
 
     /// Whether it has several calls, which need not commit together.
@@ -226,6 +237,7 @@ impl Job {
             done.writes.entry(effect.head.partition).or_default().push_op(&effect);
         }
         done.written += effects.written_bytes();
+        evaluator.workspace.record_ttls(&mut done.ttls);
         done.rounds = 0;
         let is_undeclared = |name: &[u8]| !ScriptCall::declared(op).any(|key| key == name);
         let opened = self.holdings.take_opened().take(4 * HABIT_KEYS_MAX);
@@ -240,7 +252,8 @@ impl Job {
 
     /// Forgets all that was shown and done, if the keys are not of one moment. Tells whether it has.
     fn starts_afresh(&mut self) -> bool {
-        if self.is_fresh || self.refreshes >= REFRESHES_MAX || !self.holdings.is_stale() {
+        let is_stale = self.holdings.is_stale(!self.done.ttls.is_empty());
+        if self.is_fresh || self.refreshes >= REFRESHES_MAX || !is_stale {
             return false;
         }
         self.holdings.clear();
@@ -267,8 +280,6 @@ impl Job {
         if self.starts_afresh() {
             return JobNeeds::Refresh;
         }
-        // While there are copies, a change of the original has to copy the blocks that it touches.
-        self.holdings.clear();
         JobNeeds::Commit(std::mem::take(&mut self.done.writes))
     }
 

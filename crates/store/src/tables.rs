@@ -14,6 +14,7 @@
 //! none of them.
 
 mod backup;
+mod expiries;
 mod made;
 mod scratch;
 mod verification;
@@ -39,6 +40,7 @@ use crate::waiters::{Stand, Waiters};
 use crate::watches::Watches;
 use backup::Backups;
 pub use backup::Begun;
+pub use expiries::Expiries;
 use foldhash::SharedSeed;
 use foldhash::quality::FoldHasher;
 use quorate_base::ids::{Millis, STORED_TABLES, TableIndex};

@@ -54,6 +54,10 @@ impl Machine for Lists {
     fn knows(code: OpCode) -> bool {
         code.0 <= 4 || code == EXPIRE
     }
+
+    fn uses_clock(op: &Op<'_>) -> bool {
+        op.head.code == EXPIRE
+    }
     fn access(code: OpCode) -> Access {
         if matches!(code, READ | WATCH) { Access::Read } else { Access::Write }
     }

@@ -10,7 +10,8 @@
 //!
 //! How long something has waited is counted by this node's monotonic clock. The leader of its
 //! partition says what time it is for a key, and so whether it has expired: its stamp comes with
-//! the grant, and a script runs each operation at the stamp of its keys.
+//! the grant. [`timestamp`] combines the stamps into one. A write that involves a TTL therefore
+//! takes its locks before it prepares.
 //!
 //! A wound, a refused vote or a lost lock aborts the attempt and begins another with the same age:
 //! a transaction only grows older against its rivals, so it gets through. Once the voters were
@@ -23,10 +24,12 @@ mod bundles;
 mod gather;
 mod interactive;
 mod reach;
+mod timestamp;
 mod voting;
 
 pub use self::bundles::Arrival;
 pub use self::interactive::{NextStep, Showing};
+pub use self::timestamp::SKEW_MAX_MS;
 
 use crate::patience::Patience;
 use crate::protocol::{
@@ -43,10 +46,12 @@ use quorate_batch::refusal::Refusal;
 use quorate_cluster::slots::Atlas;
 use quorate_cluster::topology::Topology;
 use quorate_store::key_state::KeyState;
-use quorate_store::tables::KeyHasher;
+use quorate_store::tables::{Expiries, KeyHasher};
+use quorate_store::value::ValueBuf;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::marker::PhantomData;
+use timestamp::{ClockOffset, Round};
 use voting::{Ballot, Urge};
 
 /// Attempts that may fail for other reasons than a wound before the client is refused.
@@ -60,6 +65,10 @@ const REDECIDE_AFTER_MS: u64 = 300;
 
 /// For how long votes or a decision are asked for before the outcome is called unknown.
 pub const DECIDE_MAX_MS: u64 = 6_000;
+
+/// Participants that are not voters must all prepare within this time, or the write is retried with one
+/// timestamp. Otherwise a key could expire between two of its shares.
+pub const PREPARING_MAX_MS: u64 = 3_000;
 
 /// Keys that a Coordinator evaluates a command on at most: it does so in one turn of the thread that
 /// carries the node's links, about a tenth of a second for so many.
@@ -175,6 +184,9 @@ struct Txn {
     primary: PartitionId,
     /// Its replies may still forbid the commit, so it has no voters and ends by a decision.
     may_veto: bool,
+    /// Its outcome depends on its timestamp even if none of its keys expires between the grants.
+    uses_clock: bool,
+    round: Round,
     failures: u32,
     /// What this attempt's participants have answered, and what is gathered of their keys.
     answers: AnswerBytes,
@@ -245,8 +257,17 @@ struct Grant {
     stamp: Millis,
     /// When it came, by the monotonic clock.
     heard: u64,
+    offset: ClockOffset,
+    expiries: Expiries,
     replies: Replies,
     images: Vec<KeyState>,
+}
+
+/// The term and the timestamp of a grant, if a share is prepared under one.
+type PriorGrant = Option<(Term, Millis)>;
+
+fn granted(grants: &BTreeMap<PartitionId, Grant>, partition: PartitionId) -> PriorGrant {
+    grants.get(&partition).map(|grant| (grant.term, grant.stamp))
 }
 
 impl<M: Machine> Transactions<M> {
@@ -352,6 +373,8 @@ impl<M: Machine> Transactions<M> {
             age,
             client,
             may_veto: work.is_one,
+            uses_clock: timestamp::uses_clock::<M>(&work),
+            round: Round::default(),
             work,
             members: Vec::new(),
             primary,
@@ -375,9 +398,19 @@ impl<M: Machine> Transactions<M> {
     /// Takes one message.
     pub fn handle(&mut self, message: ToCoordinator, now: Now, effects: &mut Vec<TxnEffect>) {
         match message {
-            ToCoordinator::Granted { txn, partition, term, time, stamp, replies, images } => {
+            ToCoordinator::Granted {
+                txn,
+                partition,
+                term,
+                time,
+                stamp,
+                expiries,
+                replies,
+                images,
+            } => {
                 self.clock = self.clock.max(time);
-                let grant = Grant { term, stamp, heard: now.mono, replies, images };
+                let (heard, offset) = (now.mono, ClockOffset::default());
+                let grant = Grant { term, stamp, heard, offset, expiries, replies, images };
                 self.on_granted(txn, partition, grant, now, effects);
             }
             ToCoordinator::Voted { txn, partition, time, vote } => {
@@ -399,6 +432,7 @@ impl<M: Machine> Transactions<M> {
             }
             ToCoordinator::Decided { txn, verdict } => self.on_decided(txn, verdict, now, effects),
             ToCoordinator::Lengthy { txn } => self.on_lengthy(txn, now, effects),
+            ToCoordinator::Expiring { txn } => self.retry_with_timestamp(txn, now, effects),
             ToCoordinator::Pending { txn, partition } => self.on_pending(txn, partition),
             ToCoordinator::NotLed { txn, partition } => match self.current(txn) {
                 // It answers the prepare itself, so it is as good as a vote against.
@@ -459,6 +493,13 @@ impl<M: Machine> Transactions<M> {
                     self.attempt(sequence, now, effects);
                 }
                 Phase::Pausing { .. } => {}
+                Phase::Locking { .. } if is_bundle && txn.begun + bundles::SLOW_MS <= now.mono => {
+                    self.bundling.is_held_up = true;
+                    self.fail(id, now, effects);
+                }
+                Phase::Locking { .. } if txn.round.is_due(now) => {
+                    self.repeat_round(id, None, now, effects);
+                }
                 _ if txn.until <= waited => self.refuse(sequence, Refusal::Locked, effects),
                 _ => {}
             }
@@ -519,7 +560,8 @@ impl<M: Machine> Transactions<M> {
         let Some(txn) = self.active.get_mut(&sequence) else { return };
         txn.id.attempt += 1;
         (txn.answers, txn.gathered) = (AnswerBytes::default(), Effort::default());
-        if txn.work.mode == Mode::Write {
+        txn.round = Round::new(now);
+        if txn.work.mode == Mode::Write && !txn.uses_clock {
             let shares = txn.work.shares.iter();
             let work =
                 shares.map(|(id, share)| (*id, None, Prepared::Share(share.clone()))).collect();
@@ -533,6 +575,7 @@ impl<M: Machine> Transactions<M> {
                 mode: txn.work.mode,
                 share: share.clone(),
                 done_below,
+                pinned: None,
             };
             effects.push(TxnEffect::Partition(*id, ToPartition::Lock(Box::new(lock))));
         }
@@ -540,11 +583,11 @@ impl<M: Machine> Transactions<M> {
     }
 
     /// Commits what an attempt has come to under its locks. `work` has an element for each of its
-    /// shares, with the term of the grant; `replies` is what the client is told.
+    /// shares, with its grant; `replies` is what the client is told.
     fn prepare_granted(
         &mut self,
         id: TxnId,
-        work: Vec<(PartitionId, Option<Term>, Prepared)>,
+        work: Vec<(PartitionId, PriorGrant, Prepared)>,
         replies: Replies,
         effects: &mut Vec<TxnEffect>,
     ) {
@@ -555,7 +598,7 @@ impl<M: Machine> Transactions<M> {
     fn prepare(
         &mut self,
         sequence: u64,
-        work: Vec<(PartitionId, Option<Term>, Prepared)>,
+        work: Vec<(PartitionId, PriorGrant, Prepared)>,
         replies: Option<Replies>,
         effects: &mut Vec<TxnEffect>,
     ) {
@@ -579,7 +622,7 @@ impl<M: Machine> Transactions<M> {
         participants.extend_from_slice(&waiting);
         let (synced, done_below) = (self.survives_power(&txn.work), self.done_below());
         let mut later = VoterPrepares::new();
-        for (id, term, work) in work {
+        for (id, granted, work) in work {
             let prepare = Box::new(Prepare {
                 txn: txn.id,
                 age: txn.age,
@@ -587,9 +630,9 @@ impl<M: Machine> Transactions<M> {
                 primary_life,
                 participants: participants.clone(),
                 voters,
-                checked: None,
+                checked: granted.map(|(_, stamp)| stamp),
                 synced,
-                term,
+                term: granted.filter(|_| replies.is_some()).map(|(term, _)| term),
                 work,
                 done_below,
                 is_direct,
@@ -627,26 +670,47 @@ impl<M: Machine> Transactions<M> {
         if !heard(waiting, partition) {
             return;
         }
-        if matches!(txn.work.mode, Mode::Interactive { .. }) {
-            return self.show(id, partition, grant, effects);
-        }
-        let mut held = grant.images.iter().filter_map(|image| image.held.as_ref());
+        // A script shares the blocks of this node's collections, so those cost nothing.
+        let shares_blocks = matches!(txn.work.mode, Mode::Interactive { .. });
+        let values = grant.images.iter().filter_map(|image| Some(&image.held.as_ref()?.value));
+        let mut copied =
+            values.filter(|value| !shares_blocks || matches!(value, ValueBuf::Encoded(..)));
         if txn.answers.join(&grant.replies).is_err()
-            || held.any(|held| txn.gathered.add(held.value.bytes()).is_err())
+            || copied.any(|value| txn.gathered.add(value.bytes()).is_err())
         {
             return self.on_obstacle(id, Ended::Refused(Refusal::TooMuch), effects);
         }
-        grants.insert(partition, grant);
-        if !waiting.is_empty() {
-            return;
+        txn.round.record(grants, partition, grant);
+        if waiting.is_empty() && !self.needs_round(id, now, effects) {
+            self.on_all_granted(id, now, effects);
         }
-        let grants = std::mem::take(grants);
+    }
+
+    fn on_all_granted(&mut self, id: TxnId, now: Now, effects: &mut Vec<TxnEffect>) {
+        let Some(txn) = self.current(id) else { return };
+        let Phase::Locking { grants, .. } = &mut txn.phase else { return };
+        let is_consistent = txn.round.unify(grants, now);
         match txn.work.mode {
-            Mode::Read | Mode::Write | Mode::Interactive { .. } => {
-                self.confirm(id, grants, None, effects)
+            Mode::Interactive { .. } => txn.show(is_consistent, effects),
+            Mode::Read => {
+                let grants = std::mem::take(grants);
+                self.confirm(id, grants, None, effects);
             }
-            Mode::Gather => self.evaluate(id, grants, now, effects),
-            Mode::Ask => self.conclude(id, grants, effects),
+            Mode::Write => {
+                let shares = txn.work.shares.iter();
+                let work = shares
+                    .map(|(to, share)| (*to, granted(grants, *to), Prepared::Share(share.clone())))
+                    .collect();
+                self.prepare(id.sequence, work, None, effects);
+            }
+            Mode::Gather => {
+                let grants = std::mem::take(grants);
+                self.evaluate(id, grants, now, effects);
+            }
+            Mode::Ask => {
+                let grants = std::mem::take(grants);
+                self.conclude(id, grants, effects);
+            }
         }
     }
 
@@ -709,6 +773,11 @@ impl<M: Machine> Transactions<M> {
         }
         if !waiting.is_empty() {
             return;
+        }
+        let is_one_round = txn.work.mode == Mode::Write && !txn.uses_clock;
+        let is_late = now.mono > txn.round.sent.saturating_add(PREPARING_MAX_MS);
+        if is_one_round && is_late && txn.work.shares.len() > 1 {
+            return self.retry_with_timestamp(id, now, effects);
         }
         if !later.is_empty() {
             let ballot = Ballot::open(std::mem::take(later), std::mem::take(replies), effects);

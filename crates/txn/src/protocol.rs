@@ -11,7 +11,7 @@ use quorate_batch::machine::Machine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
 use quorate_store::key_state::KeyState;
-use quorate_store::tables::Access;
+use quorate_store::tables::{Access, Expiries};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
@@ -321,6 +321,8 @@ pub struct Lock {
     pub share: Share,
     /// The Coordinator's transactions with smaller sequences have ended.
     pub done_below: u64,
+    /// The transaction's timestamp, if the keys are locked already and must be read again as of it.
+    pub pinned: Option<Millis>,
 }
 
 /// A lock that its leader has granted, and whose keys another replica shows.
@@ -357,14 +359,15 @@ pub struct Prepare {
     /// How many participants are *voters*: the attempt is committed once each of them has logged its
     /// prepare. With none it is committed by a decision at the primary.
     pub voters: u16,
-    /// The stamp at which the leader found the watched keys unchanged: the share runs as of then.
-    /// The leader fills it in.
+    /// The timestamp at which the share runs, if not that of its log entry. The Coordinator sets it
+    /// after a [`Lock`], and the locks must still be held. Otherwise the leader sets it when it
+    /// checks watched keys.
     pub checked: Option<Millis>,
     /// A participant's writes survive a loss of power: wherever there is a log, this and the
     /// outcome are synced before they count, however weak the participant itself is.
     pub synced: bool,
-    /// The term that granted the locks, when they were taken beforehand by [`Lock`]. The Coordinator
-    /// has the client's replies then, and the vote carries none.
+    /// The term that granted the locks, if the Coordinator has computed the client's replies under
+    /// them. The vote then carries no replies.
     pub term: Option<Term>,
     /// What is to be done.
     pub work: Prepared,
@@ -448,6 +451,8 @@ pub enum ToCoordinator {
         time: u64,
         /// The stamp as of which the images are: what had expired by then they do not hold.
         stamp: Millis,
+        /// The expiry of the keys, as of `stamp`.
+        expiries: Expiries,
         /// What the operations replied.
         replies: Replies,
         /// What the claimed keys hold.
@@ -488,6 +493,12 @@ pub enum ToCoordinator {
     /// and the next attempt is to end by a decision.
     Lengthy {
         /// Which.
+        txn: TxnId,
+    },
+    /// A key of the share expires soon, so all shares must run at one timestamp. Nothing is logged,
+    /// and the next attempt takes its locks before it prepares.
+    Expiring {
+        /// The transaction.
         txn: TxnId,
     },
     /// A [`ToPartition::Poll`] has arrived and cannot be answered yet. So the prepare is not on its way

@@ -318,6 +318,7 @@ impl Extent<'_> {
             | ToCoordinator::Busy { .. }
             | ToCoordinator::Full { .. }
             | ToCoordinator::Lengthy { .. }
+            | ToCoordinator::Expiring { .. }
             | ToCoordinator::Decided { .. }
             | ToCoordinator::TooMuch { .. }
             | ToCoordinator::Wound { .. } => Ok(()),

@@ -149,7 +149,10 @@ impl Carrier<'_> {
                 JobNeeds::Abort(refusal) if self.attempt.is_none() => {
                     return Err(Ended::Refused(refusal));
                 }
-                JobNeeds::Commit(writes) => self.ask(NextStep::Commit(writes)).await,
+                JobNeeds::Commit(writes) => {
+                    let commit = self.job.seal(writes, (self.local.setup.clock)().mono);
+                    self.ask(commit).await
+                }
                 JobNeeds::Abort(refusal) => self.ask(NextStep::Abort(refusal)).await,
                 JobNeeds::Refresh => self.ask(NextStep::Refresh).await,
                 JobNeeds::Keys(shares) => self.lock(shares).await,

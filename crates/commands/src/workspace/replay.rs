@@ -68,7 +68,7 @@ impl Workspace {
         if is_dearer || bytes > self.bytes_max / 2 || self.emptied.contains(&true) {
             return took <= REPLAY_MAX;
         }
-        self.effects.clear();
+        self.replaced = std::mem::take(&mut self.effects);
         for copy in written() {
             let (KeyRef { table, hash, name }, kind) =
                 (copy.key(&self.names), self.kind.unwrap_or(EFFECT));

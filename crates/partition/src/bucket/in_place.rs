@@ -32,6 +32,8 @@ pub struct InPlace<'a, M> {
     is_unlogged: bool,
     /// A script has seen what is not in the log yet.
     is_ahead: bool,
+    /// The timestamp of the running script. A partition whose clock differs cannot be opened.
+    stamp: Option<Millis>,
 }
 
 impl<M: Machine> Bucket<M> {
@@ -47,6 +49,7 @@ impl<M: Machine> Bucket<M> {
             logged: None,
             is_unlogged: false,
             is_ahead: false,
+            stamp: None,
         }
     }
 }
@@ -70,6 +73,7 @@ impl<M: Machine> InPlace<'_, M> {
 
     /// Applies the effects of the script at this place of the batch, or proposes them.
     pub fn commit(&mut self, index: usize, effects: &Batch) {
+        self.stamp = None;
         for (number, op) in (1..).zip(effects.iter()) {
             let Some(partition) = self.bucket.partition_mut(op.head.partition) else { continue };
             let Some(journal) = partition.journal_mut() else {
@@ -145,7 +149,8 @@ impl<M: Machine> KeySource for InPlace<'_, M> {
             Prospect::Unknown => return None,
         }
         (self.logged, self.is_unlogged) = (is_logged.then_some(id), !is_logged);
-        Some(partition.stamp(self.now))
+        let stamp = partition.stamp(self.now);
+        (*self.stamp.get_or_insert(stamp) == stamp).then_some(stamp)
     }
 
     fn image(&mut self, id: PartitionId, key: KeyRef<'_>) -> Option<HeldValue> {

@@ -253,7 +253,7 @@ impl Alone {
         let claim = Claim { granule: Granule::Key(TableIndex::default(), key), access };
         let share = Share { batch: Batch::new(), claims: vec![claim], watched: Vec::new() };
         let age = Age { time: 0, node: NodeId(2), tie: sequence };
-        let lock = Lock { txn, age, mode: Mode::Gather, share, done_below: 0 };
+        let lock = Lock { txn, age, mode: Mode::Gather, share, done_below: 0, pinned: None };
         self.tell(ToPartition::Lock(Box::new(lock)));
         txn
     }
@@ -504,7 +504,7 @@ fn late_replies_of_a_batch_are_bounded_as_prompt_ones_are() {
             let claim = Claim { granule, access: Access::Write };
             let share = Share { batch: Batch::new(), claims: vec![claim], watched: Vec::new() };
             let age = Age { time: 0, node: NodeId(2), tie: 1 };
-            let lock = Lock { txn, age, mode: Mode::Gather, share, done_below: 0 };
+            let lock = Lock { txn, age, mode: Mode::Gather, share, done_below: 0, pinned: None };
             alone.tell(ToPartition::Lock(Box::new(lock)));
         }
         let mut batch = Batch::new();

@@ -81,7 +81,7 @@ impl<M: Machine> Partition<M> {
     /// The stamp of a grant. Time stands still for a transaction that has the whole partition, so a key
     /// that was listed for it is still there when it asks for the value.
     pub(super) fn moment_of(&mut self, lock: &Lock, now: Now) -> Millis {
-        let stamp = self.stamp(now);
+        let stamp = self.stamp_for(lock.pinned, now);
         let Some(held) = self.held.get_mut(&lock.txn) else { return stamp };
         if lock.share.claims.iter().any(|claim| claim.granule == Granule::Whole) {
             held.moment = Some(stamp);
@@ -124,11 +124,20 @@ impl<M: Machine> Partition<M> {
                 if kept(Rule::ReferralsCarryCommits) {
                     referral.committed.iter().for_each(|txn| self.replica.apply_early(*txn));
                 }
-                let Lock { txn, share, .. } = referral.lock;
+                let Lock { txn, mode, share, .. } = referral.lock;
                 let images = self.replica.images(&share.claims, stamp);
                 let (partition, replies) = (self.id, Replies::default());
-                let granted =
-                    ToCoordinator::Granted { txn, partition, term, time, stamp, replies, images };
+                let expiries = self.replica.expiries(&share.claims, mode, stamp);
+                let granted = ToCoordinator::Granted {
+                    txn,
+                    partition,
+                    term,
+                    time,
+                    stamp,
+                    expiries,
+                    replies,
+                    images,
+                };
                 effects.push(PartitionEffect::Coordinator(txn.node, granted));
             } else if now.mono >= since.saturating_add(REFERRAL_WAIT_MS) {
                 let lock = Lock { mode: Mode::Interactive { may_refer: false }, ..referral.lock };

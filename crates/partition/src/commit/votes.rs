@@ -4,16 +4,21 @@
 use super::Deferred;
 use crate::journal::{Certainty, Completion};
 use crate::replica::Mutation;
-use crate::{Partition, PartitionEffect, WaitingRequest};
+use crate::{PREPARE_LATE_MS, Partition, PartitionEffect, WaitingRequest};
 use quorate_base::ids::{Millis, Now, Term, TxnId};
 use quorate_base::rules::{Rule, kept};
 use quorate_batch::Replies;
-use quorate_batch::machine::{ELEMENTS_TOGETHER_MAX, Effort, Machine};
+use quorate_batch::machine::{ELEMENTS_TOGETHER_MAX, Effort, Machine, foretell_all};
 use quorate_store::tables::Access;
 use quorate_txn::claims::share_claims;
+use quorate_txn::coordinator::PREPARING_MAX_MS;
 use quorate_txn::protocol::{
     Claim, Granule, Lock, Mode, Prepare, Prepared, Ticket, ToCoordinator, Watched,
 };
+
+/// The shares of a one-round commit run less than this many milliseconds apart. A key that lives longer
+/// is therefore alive for all of them.
+const SHARES_APART_MS: u64 = PREPARING_MAX_MS + PREPARE_LATE_MS + 1_000;
 
 impl<M: Machine> Partition<M> {
     pub(super) fn on_lock(
@@ -74,11 +79,13 @@ impl<M: Machine> Partition<M> {
         }
         self.replica.look();
         let referred = self.refers(&lock);
+        let held = self.held.get(&lock.txn).map_or(&[][..], |held| &held.claims);
+        let is_interactive = matches!(lock.mode, Mode::Interactive { .. });
+        let asked = if is_interactive { &lock.share.claims[..] } else { held };
+        let expiries = self.replica.expiries(asked, lock.mode, stamp);
         let (shown, are_shared) = match lock.mode {
-            Mode::Gather => (self.held.get(&lock.txn).map_or(&[][..], |held| &held.claims), false),
-            Mode::Interactive { .. } => {
-                (&lock.share.claims[..], referred.is_some() || lock.txn.node == self.node)
-            }
+            Mode::Gather => (held, false),
+            Mode::Interactive { .. } => (asked, referred.is_some() || lock.txn.node == self.node),
             Mode::Read | Mode::Ask | Mode::Write => (&[][..], false),
         };
         if self.holds_too_much(shown, are_shared) {
@@ -101,7 +108,16 @@ impl<M: Machine> Partition<M> {
                     true => Completion::Grant(lock.txn),
                     false => Completion::Nothing,
                 };
-                self.propose(Mutation::Expire(*table, key), completion, now, effects);
+                // A key must stay while a transaction may read it at an earlier timestamp. An empty
+                // mutation logs the time, which is enough to keep the key expired.
+                let claim =
+                    Claim { granule: Granule::Key(*table, key.clone()), access: Access::Write };
+                let stays = lock.pinned.is_some() || self.locks.conflicts(Some(lock.txn), &claim);
+                let mutation = match stays {
+                    true => Mutation::Applied(Vec::new(), self.id),
+                    false => Mutation::Expire(*table, key),
+                };
+                self.propose(mutation, completion, now, effects);
             }
             if is_logged && !expired.is_empty() {
                 // The log must say that it expired before any client hears so.
@@ -118,6 +134,7 @@ impl<M: Machine> Partition<M> {
             term: self.term,
             time: self.clock,
             stamp,
+            expiries,
             replies,
             images,
         };
@@ -165,6 +182,10 @@ impl<M: Machine> Partition<M> {
         if self.held.contains_key(&txn) {
             self.prepare(prepare, now, effects);
             return;
+        }
+        if prepare.checked.is_some() {
+            // The locks were lost, so the keys may have changed since the transaction's timestamp.
+            return self.vote(txn, None, effects);
         }
         let claims = match &prepare.work {
             Prepared::Share(share) => share_claims::<M>(share),
@@ -225,7 +246,13 @@ impl<M: Machine> Partition<M> {
         if kept(Rule::LatePreparesAreRefused) && self.replica.is_over(txn) {
             return self.vote_against(txn, effects);
         }
-        let checked = (!watched(&prepare).is_empty()).then(|| self.stamp(now));
+        if self.needs_timestamp(&prepare, now) {
+            self.release(txn, effects);
+            let expiring = ToCoordinator::Expiring { txn };
+            return effects.push(PartitionEffect::Coordinator(txn.node, expiring));
+        }
+        let has_stamp = prepare.checked.is_some() || !watched(&prepare).is_empty();
+        let checked = has_stamp.then(|| self.stamp_for(prepare.checked, now));
         if checked.is_some_and(|stamp| !self.replica.is_unchanged(watched(&prepare), stamp)) {
             return self.changed(txn, effects);
         }
@@ -250,6 +277,28 @@ impl<M: Machine> Partition<M> {
         if !locks_on {
             self.release(txn, effects);
         }
+    }
+
+    /// Returns whether a share of a one-round commit depends on a key that may expire before the other
+    /// shares run.
+    fn needs_timestamp(&mut self, prepare: &Prepare, now: Now) -> bool {
+        let Prepared::Share(share) = &prepare.work else { return false };
+        if prepare.checked.is_some() || prepare.participants.len() < 2 {
+            return false;
+        }
+        let stamp = self.stamp(now);
+        let Some(held) = self.held.get(&prepare.txn) else { return false };
+        let tables = self.replica.tables();
+        let expires_soon = |claim: &Claim| match &claim.granule {
+            Granule::Key(table, key) if tables.volatile(*table) > 0 => {
+                let next = tables.expiries(*table, key, stamp).next;
+                next.is_some_and(|next| next.0 <= stamp.0.saturating_add(SHARES_APART_MS))
+            }
+            _ => false,
+        };
+        // An operation with a constant reply, such as MSET, overwrites its keys without reading them.
+        held.claims.iter().any(expires_soon)
+            && (!share.watched.is_empty() || foretell_all::<M>(share.batch.iter()).is_none())
     }
 
     /// Proposes a prepare, unless its replies have to be measured first. Tells whether it needs locks

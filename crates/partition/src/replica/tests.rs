@@ -481,6 +481,7 @@ fn an_unknown_operation_of_a_peer_is_seen_before_it_is_logged() {
             mode: Mode::Read,
             share: Share { batch, ..Share::default() },
             done_below: 0,
+            pinned: None,
         };
         for message in [
             ToPartition::Prepare(Box::new(prepare)),

@@ -314,14 +314,14 @@ impl Script {
                 };
                 let time = args.key("age", txn.sequence)?;
                 let done_below = args.key("below", 0)?;
+                let pinned = Some(Millis(args.key("pinned", 0)?)).filter(|stamp| stamp.0 > 0);
                 let share = share(args, to, hasher, versions)?;
-                ToPartition::Lock(Box::new(Lock {
-                    txn,
-                    age: age(txn, time),
-                    mode,
-                    share,
-                    done_below,
-                }))
+                let age = age(txn, time);
+                let lock = Box::new(Lock { txn, age, mode, share, done_below, pinned });
+                match pinned {
+                    Some(_) => ToPartition::Extend(lock, Term(1)),
+                    None => ToPartition::Lock(lock),
+                }
             }
             // To the primary, which is to decide; and to a participant, which hears of it.
             "decide" | "told" => {

@@ -109,7 +109,9 @@ impl<M: Machine> Transactions<M> {
                 alone.push((client, work));
                 continue;
             }
-            let kind = (self.strength(work.shares[0].0), self.replica_sets(&work));
+            // Members without a TTL are not to pay for the round of locks that a TTL needs.
+            let uses_clock = super::timestamp::uses_clock::<M>(&work);
+            let kind = (self.strength(work.shares[0].0), self.replica_sets(&work), uses_clock);
             let members = open.entry(kind).or_default();
             members.push((client, work));
             if members.len() >= self.bundling.members_max {

@@ -2,7 +2,7 @@
 //! partitions have sent, and which of their keys it has changed. Or what follows from the answers to a few
 //! questions.
 
-use super::{Grant, Transactions, TxnEffect};
+use super::{Grant, Transactions, TxnEffect, granted};
 use crate::claims::share_claims;
 use crate::protocol::{Claim, Ended, Granule, Prepared, Share, Work};
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex, TxnId};
@@ -94,10 +94,10 @@ impl<M: Machine> Transactions<M> {
         }
         let shares = txn.work.shares.iter().map(|(partition, share)| {
             let images = outcome.remove(partition).unwrap_or_default();
-            let term = grants.get(partition).map(|grant| grant.term);
+            let grant = granted(&grants, *partition);
             match share.batch.is_empty() {
-                true => (*partition, term, Prepared::Images(images)),
-                false => (*partition, term, Prepared::Whole(share.batch.clone(), images)),
+                true => (*partition, grant, Prepared::Images(images)),
+                false => (*partition, grant, Prepared::Whole(share.batch.clone(), images)),
             }
         });
         let work: Vec<_> = shares.collect();
@@ -166,8 +166,8 @@ impl<M: Machine> Transactions<M> {
         let work = txn.work.shares.iter().map(|(partition, share)| {
             let batch = follows.remove(partition).unwrap_or_default();
             let share = Share { batch, claims: share.claims.clone(), ..Share::default() };
-            let term = grants.get(partition).map(|grant| grant.term);
-            (*partition, term, Prepared::Share(share))
+            let grant = granted(&grants, *partition);
+            (*partition, grant, Prepared::Share(share))
         });
         let work: Vec<_> = work.collect();
         self.prepare_granted(id, work, replies, effects);

@@ -7,14 +7,14 @@
 //! Locks are kept while more are taken, at the same age, so wound-wait keeps it free of deadlocks. An attempt
 //! that is aborted begins again with all keys that it had; its client sees that by the id.
 
-use super::{Grant, Phase, Transactions, Txn, TxnEffect};
-use crate::protocol::{Ended, Granule, Lock, Mode, Prepared, Share, ToPartition};
+use super::timestamp::Round;
+use super::{Phase, Transactions, Txn, TxnEffect};
+use crate::protocol::{Granule, Lock, Mode, Prepared, Share, ToPartition};
 use quorate_base::ids::{Millis, Now, PartitionId, TxnId};
 use quorate_batch::machine::Machine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
 use quorate_store::key_state::KeyState;
-use quorate_store::value::ValueBuf;
 use std::collections::BTreeMap;
 
 /// What a partition shows of the keys that were asked for last.
@@ -28,6 +28,8 @@ pub struct Showing {
     pub stamp: Millis,
     /// When the Coordinator heard so, by its monotonic clock.
     pub heard: u64,
+    /// False if a key that was shown earlier may have expired since.
+    pub is_consistent: bool,
     /// What they hold.
     pub images: Vec<KeyState>,
     /// The replies to the operations of the extension.
@@ -54,6 +56,22 @@ impl Txn {
     pub(super) fn is_shown(&self) -> bool {
         matches!(&self.phase, Phase::Locking { waiting, .. } if waiting.is_empty())
     }
+
+    /// Sends the grants of a complete round to the client.
+    pub(super) fn show(&mut self, is_consistent: bool, effects: &mut Vec<TxnEffect>) {
+        let Phase::Locking { grants, .. } = &mut self.phase else { return };
+        let shown = self.work.shares.iter().zip(grants.values_mut());
+        let shown = shown.map(|((partition, share), grant)| Showing {
+            partition: *partition,
+            is_whole: is_whole(share),
+            stamp: grant.stamp,
+            heard: grant.heard,
+            is_consistent,
+            images: std::mem::take(&mut grant.images),
+            replies: std::mem::take(&mut grant.replies),
+        });
+        effects.push(TxnEffect::Shown(self.client, self.id, shown.collect()));
+    }
 }
 
 fn is_whole(share: &Share) -> bool {
@@ -61,40 +79,6 @@ fn is_whole(share: &Share) -> bool {
 }
 
 impl<M: Machine> Transactions<M> {
-    /// Takes a grant that was waited for. With the last one the client is shown all.
-    pub(super) fn show(
-        &mut self,
-        id: TxnId,
-        partition: PartitionId,
-        grant: Grant,
-        effects: &mut Vec<TxnEffect>,
-    ) {
-        let Some(txn) = self.current(id) else { return };
-        // A collection of this node's shares its blocks, and costs nothing.
-        let values = grant.images.iter().filter_map(|image| Some(&image.held.as_ref()?.value));
-        let mut copied = values.filter(|value| matches!(value, ValueBuf::Encoded(..)));
-        if txn.answers.join(&grant.replies).is_err()
-            || copied.any(|value| txn.gathered.add(value.bytes()).is_err())
-        {
-            return self.on_obstacle(id, Ended::Refused(Refusal::TooMuch), effects);
-        }
-        let Phase::Locking { waiting, grants } = &mut txn.phase else { return };
-        grants.insert(partition, grant);
-        if !waiting.is_empty() {
-            return;
-        }
-        let shown = txn.work.shares.iter().zip(grants.values_mut());
-        let shown = shown.map(|((partition, share), grant)| Showing {
-            partition: *partition,
-            is_whole: is_whole(share),
-            stamp: grant.stamp,
-            heard: grant.heard,
-            images: std::mem::take(&mut grant.images),
-            replies: std::mem::take(&mut grant.replies),
-        });
-        effects.push(TxnEffect::Shown(txn.client, id, shown.collect()));
-    }
-
     /// Goes on with an interactive transaction. A step of an attempt that is over is ignored.
     pub fn step(&mut self, id: TxnId, step: NextStep, now: Now, effects: &mut Vec<TxnEffect>) {
         let until = self.patience.look(now.mono).saturating_add(self.wait_ms);
@@ -104,6 +88,7 @@ impl<M: Machine> Transactions<M> {
             NextStep::Extend(more) => self.extend(id, more, now, effects),
             NextStep::Refresh => {
                 (txn.answers, txn.gathered) = Default::default();
+                txn.round = Round::new(now);
                 let all = txn.work.shares.iter().cloned().collect();
                 self.ask_to_show(id, all, effects);
             }
@@ -123,6 +108,8 @@ impl<M: Machine> Transactions<M> {
         effects: &mut Vec<TxnEffect>,
     ) {
         let Some(txn) = self.current(id) else { return };
+        txn.round = Round::new(now);
+        txn.round.is_extension = true;
         for (partition, share) in &more {
             let shares = &mut txn.work.shares;
             let at = shares.partition_point(|(other, _)| other < partition);
@@ -155,7 +142,8 @@ impl<M: Machine> Transactions<M> {
         let Phase::Locking { waiting, grants } = &mut txn.phase else { return };
         for (partition, share) in shares {
             let mode = Mode::Interactive { may_refer: true };
-            let lock = Box::new(Lock { txn: id, age: txn.age, mode, share, done_below });
+            let lock =
+                Box::new(Lock { txn: id, age: txn.age, mode, share, done_below, pinned: None });
             let message = match grants.get(&partition) {
                 Some(grant) => ToPartition::Extend(lock, grant.term),
                 None => ToPartition::Lock(lock),
@@ -179,7 +167,7 @@ impl<M: Machine> Transactions<M> {
         }
         let work = grants.iter().map(|(partition, grant)| {
             let share = Share::from(writes.remove(partition).unwrap_or_default());
-            (*partition, Some(grant.term), Prepared::Share(share))
+            (*partition, Some((grant.term, grant.stamp)), Prepared::Share(share))
         });
         self.prepare_granted(id, work.collect(), Replies::default(), effects);
     }

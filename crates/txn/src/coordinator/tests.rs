@@ -9,7 +9,7 @@ use quorate_store::key_state::HeldValue;
 use quorate_store::tables::Access;
 use quorate_store::value::ValueBuf;
 use quorate_testkit::golden::Args;
-use quorate_testkit::lists::{FAILED, Lists};
+use quorate_testkit::lists::{EXPIRE, FAILED, Lists};
 use std::error::Error;
 use std::fmt::Write;
 
@@ -56,6 +56,10 @@ fn tell(effect: &TxnEffect) -> String {
         TxnEffect::Partition(to, ToPartition::Lock(lock)) => {
             format!("p{to} lock attempt={} age={}", lock.txn.attempt, lock.age.time)
         }
+        TxnEffect::Partition(to, ToPartition::Extend(lock, _)) => match lock.pinned {
+            Some(stamp) => format!("p{to} read again at {}", stamp.0),
+            None => format!("p{to} read again"),
+        },
         TxnEffect::Partition(to, ToPartition::Prepare(prepare)) => {
             let work = match &prepare.work {
                 Prepared::Share(share) if share.batch.is_empty() => "nothing".to_owned(),
@@ -71,8 +75,10 @@ fn tell(effect: &TxnEffect) -> String {
             let voters: String = voters.map(|id| format!(" voter=p{id}")).collect();
             let synced = if prepare.synced { " synced" } else { "" };
             let direct = if prepare.is_direct { " direct" } else { "" };
+            let stamp = prepare.checked.filter(|stamp| stamp.0 > 0);
+            let at = stamp.map(|stamp| format!(" at {}", stamp.0)).unwrap_or_default();
             format!(
-                "p{to} prepare {work} attempt={} age={age} primary=p{primary}{synced}{voters}{direct}",
+                "p{to} prepare {work}{at} attempt={} age={age} primary=p{primary}{synced}{voters}{direct}",
                 txn.attempt
             )
         }
@@ -122,11 +128,14 @@ impl goldenscript::Runner for Script {
                     "ask" => Mode::Ask,
                     _ => Mode::Gather,
                 };
-                let is_one = args.key("one", false)?;
+                let (is_one, sets_ttl) = (args.key("one", false)?, args.key("ttl", false)?);
                 let client = ClientId(args.key("client", 1)?);
                 let ids = args.words().into_iter().map(|word| word.parse().map(PartitionId));
                 let ids = ids.collect::<Result<Vec<_>, _>>()?;
-                let work = Work { is_one, ..work(mode, &ids) };
+                let mut work = Work { is_one, ..work(mode, &ids) };
+                for (id, share) in work.shares.iter_mut().filter(|_| sets_ttl) {
+                    share.batch.push(head(EXPIRE.0, *id), [key(*id).as_slice()]);
+                }
                 self.0.begin(client, work, now, &mut effects);
             }
             // Each word is a client's write, with a digit for each partition.
@@ -141,6 +150,9 @@ impl goldenscript::Runner for Script {
             "full" => handle(&mut self.0, ToCoordinator::Full { txn }, &mut effects),
             "granted" => {
                 let length: usize = args.key("length", 0)?;
+                let stamp = Millis(args.key("stamp", 0)?);
+                let next = Some(Millis(args.key("expires", 0)?)).filter(|at| at.0 > 0);
+                let expiries = Expiries { next, any_missing: args.key("missing", false)? };
                 for word in args.words() {
                     let partition = PartitionId(word.parse()?);
                     let value = b"tag0".repeat(length);
@@ -158,7 +170,8 @@ impl goldenscript::Runner for Script {
                         partition,
                         term: Term(1),
                         time: 0,
-                        stamp: Millis(0),
+                        stamp,
+                        expiries,
                         replies,
                         images: vec![image],
                     };
@@ -191,6 +204,7 @@ impl goldenscript::Runner for Script {
                 handle(&mut self.0, ToCoordinator::Decided { txn, verdict }, &mut effects);
             }
             "lengthy" => handle(&mut self.0, ToCoordinator::Lengthy { txn }, &mut effects),
+            "expiring" => handle(&mut self.0, ToCoordinator::Expiring { txn }, &mut effects),
             "pending" => {
                 let partition = PartitionId(args.next()?);
                 handle(&mut self.0, ToCoordinator::Pending { txn, partition }, &mut effects);
@@ -274,6 +288,7 @@ fn what_partitions_send_is_added_up() {
                         term: Term(1),
                         time: 0,
                         stamp: Millis(0),
+                        expiries: Expiries::default(),
                         replies,
                         images,
                     },
@@ -326,6 +341,7 @@ fn a_script_begins_again_with_the_keys_that_it_missed() {
                 term: Term(1),
                 time: 0,
                 stamp: Millis(0),
+                expiries: Expiries::default(),
                 replies: Replies::default(),
                 images: images.collect(),
             };
@@ -362,6 +378,7 @@ fn scripts() {
         "one_round",
         "missing_votes",
         "bundles",
+        "timestamps",
     ];
     for name in scripts {
         let homes = Topology::of_leaders([NodeId(1), NodeId(2), NodeId(3)]).view();

@@ -1,0 +1,113 @@
+//! The commands that set or read a TTL, and the TTLs that a long script has set.
+//!
+//! Time stands still while a script runs, so every TTL that it sets counts from its start. Just before
+//! the commit, [`ScriptTtls`] postpones those expiries by the script's running time. They then count from
+//! the commit, and keys that were given the same TTL still expire together.
+
+use super::effects;
+use super::spec;
+use super::strings::Unit;
+use quorate_base::ids::{Millis, PartitionId, TableIndex};
+use quorate_batch::{Batch, Op};
+use quorate_store::hash::HashRef;
+use quorate_store::key_state::HeldValue;
+use quorate_store::number::parse_int;
+use quorate_store::tables::KeyRef;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A shorter running time is ignored, unless it is a tenth of a TTL that the script has set.
+const IGNORED_MS: u64 = 100;
+
+/// Returns the unit and the number of the expiry that an operation sets.
+fn expiry_argument<'a>(name: &str, op: &Op<'a>) -> Option<(Unit, &'a [u8])> {
+    let args = op.args;
+    let option = |first: usize| {
+        let options = (first..args.len().saturating_sub(1))
+            .take_while(|at| !args.get(*at).eq_ignore_ascii_case(b"fields"));
+        options.filter_map(|at| Some((Unit::named(args.get(at))?, args.get(at + 1)))).last()
+    };
+    let unit = match name {
+        "set" => return option(2),
+        "getex" | "hgetex" | "hsetex" => return option(1),
+        "setex" | "expire" | "hexpire" => Unit::Seconds,
+        "expireat" | "hexpireat" => Unit::UnixSeconds,
+        "pexpireat" | "hpexpireat" => Unit::UnixMilliseconds,
+        "restore" if args.get(1) == b"0" => return None,
+        "restore" if args.iter().skip(3).any(|word| word.eq_ignore_ascii_case(b"absttl")) => {
+            Unit::UnixMilliseconds
+        }
+        "psetex" | "pexpire" | "hpexpire" | "restore" => Unit::Milliseconds,
+        _ => return None,
+    };
+    Some((unit, args.get(1)))
+}
+
+/// Returns whether an operation sets an expiry or returns a TTL.
+pub(super) fn uses_clock(op: &Op<'_>) -> bool {
+    spec::by_code(op.head.code).is_some_and(|(spec, _)| {
+        matches!(spec.name, "ttl" | "pttl" | "httl" | "hpttl")
+            || expiry_argument(spec.name, op).is_some()
+    })
+}
+
+/// The relative TTLs that scripts have set in one transaction.
+#[derive(Clone, Debug, Default)]
+pub struct ScriptTtls {
+    /// The timestamps at which they run out.
+    expiries: BTreeSet<Millis>,
+    shortest_ms: Option<u64>,
+    /// For each hash, the arguments of the commands that set a TTL on its fields.
+    fields: BTreeMap<(TableIndex, Vec<u8>), BTreeSet<Vec<u8>>>,
+}
+
+impl ScriptTtls {
+    /// Returns whether no relative TTL was set.
+    pub fn is_empty(&self) -> bool {
+        self.expiries.is_empty()
+    }
+
+    /// Records the TTLs that these effects set.
+    pub fn record(&mut self, effects: &Batch) {
+        for (stamp, op) in effects.iter().filter_map(|effect| effects::command(&effect)) {
+            let Some((spec, _)) = spec::by_code(op.head.code) else { continue };
+            let relative = expiry_argument(spec.name, &op).filter(|(unit, _)| !unit.is_absolute());
+            let expiry = relative.and_then(|(unit, number)| unit.moment(parse_int(number)?, stamp));
+            let Some(expiry) = expiry else { continue };
+            self.expiries.insert(expiry);
+            let ms = expiry.0.saturating_sub(stamp.0);
+            self.shortest_ms = Some(self.shortest_ms.map_or(ms, |shortest| shortest.min(ms)));
+            if spec.doc.group == spec::CommandGroup::Hash {
+                let key = (op.head.table, op.args.get(0).to_vec());
+                self.fields.entry(key).or_default().extend(op.args.iter().map(<[u8]>::to_vec));
+            }
+        }
+    }
+
+    /// Returns whether a running time of `ms` uses up enough of the TTLs to postpone them.
+    pub fn are_shortened_by(&self, ms: u64) -> bool {
+        self.shortest_ms.is_some_and(|shortest| ms >= IGNORED_MS.min(shortest / 10).max(1))
+    }
+
+    /// Appends an effect that postpones a key's recorded expiries by `ms`, if it has any. `held` is the
+    /// key's final state, and `old_expiry` its expiry before the transaction.
+    pub fn postpone(
+        &self,
+        (partition, key, stamp): (PartitionId, KeyRef<'_>, Millis),
+        (held, old_expiry): (&HeldValue, Option<Millis>),
+        ms: u64,
+        writes: &mut BTreeMap<PartitionId, Batch>,
+    ) {
+        let is_recorded = |at: Option<Millis>| at.is_some_and(|at| self.expiries.contains(&at));
+        let whole_key = held.expires != old_expiry && is_recorded(held.expires);
+        let hash = HashRef::of(held.value.borrow(), stamp).unwrap_or(HashRef::EMPTY);
+        let named = self.fields.get(&(key.table, key.name.to_vec())).into_iter().flatten();
+        let fields: Vec<&[u8]> = named
+            .map(Vec::as_slice)
+            .filter(|field| hash.look(field).is_some_and(|(_, at)| is_recorded(at)))
+            .collect();
+        if whole_key || !fields.is_empty() {
+            let batch = writes.entry(partition).or_default();
+            effects::push_postponement(batch, (partition, key, stamp), ms, whole_key, &fields);
+        }
+    }
+}

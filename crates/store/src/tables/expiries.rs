@@ -1,0 +1,43 @@
+//! How long a view of some keys stays valid.
+
+use super::Tables;
+use crate::value::ValueType;
+use quorate_base::ids::{Millis, TableIndex};
+use serde::{Deserialize, Serialize};
+
+/// A summary of the expiry of some keys, as of one timestamp.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expiries {
+    /// The earliest later timestamp at which one of the keys, or a hash field in one, may expire.
+    pub next: Option<Millis>,
+    /// Whether a key or a hash field may have expired already. An expired key leaves no trace, so
+    /// every missing key and every hash counts.
+    pub any_missing: bool,
+}
+
+impl Expiries {
+    /// Returns the summary of both sets of keys.
+    #[must_use]
+    pub fn merge(self, other: Expiries) -> Expiries {
+        Expiries {
+            next: self.next.into_iter().chain(other.next).min(),
+            any_missing: self.any_missing || other.any_missing,
+        }
+    }
+}
+
+impl Tables {
+    /// Returns the summary of one key as of `now`. Does not count as an access to the key.
+    pub fn expiries(&self, table: TableIndex, key: &[u8], now: Millis) -> Expiries {
+        let item = self.table(table).and_then(|items| {
+            let place = items.find(self.hasher.hash(key), key)?;
+            Some(items.at(place))
+        });
+        let Some(item) = item.filter(|item| !item.is_expired(now)) else {
+            return Expiries { next: None, any_missing: true };
+        };
+        // A field that has expired but is still stored hides the expiry of the next field.
+        let next = item.soonest().map(|soonest| soonest.max(Millis(now.0.saturating_add(1))));
+        Expiries { next, any_missing: item.encoding().value_type() == ValueType::Hash }
+    }
+}

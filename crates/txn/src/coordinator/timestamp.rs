@@ -1,0 +1,221 @@
+//! Chooses the timestamp at which all participants of a transaction evaluate expiry.
+//!
+//! Each partition has its own clock, and grants its locks at its own time. Every grant reports that
+//! time and the next expiry among its keys. The transaction's timestamp is the latest of the grants.
+//!
+//! | After a round of grants | Next step |
+//! | --- | --- |
+//! | No key expires between its grant and the timestamp | Proceed: the grants are valid at the timestamp. |
+//! | A key does, or a TTL is read | Read again, *pinned* to the timestamp. |
+//! | The round was slow, and time matters | Repeat it. All locks are held now, so the next is fast. |
+//! | The clocks differ by more than [`SKEW_MAX_MS`] | Each partition uses the time of its own grant. |
+//!
+//! In the last case, keys that were given the same TTL expire within about a round trip of each
+//! other. A transaction that finds one key missing and another about to expire therefore waits for
+//! that expiry, like a read within its uncertainty interval in CockroachDB.
+
+use super::{Grant, Phase, Transactions, TxnEffect};
+use crate::protocol::{Lock, Mode, ToPartition, Work};
+use quorate_base::ids::{Millis, Now, PartitionId, TxnId};
+use quorate_batch::machine::Machine;
+use std::collections::BTreeMap;
+
+/// Partitions whose clocks differ by at most this many milliseconds share a timestamp.
+pub const SKEW_MAX_MS: u64 = 50;
+
+/// A round that takes longer says too little about the clocks, or has outdated timestamps.
+const ROUND_MAX_MS: u64 = 50;
+
+/// With skewed clocks, the longest wait for a key that is about to expire.
+const UNCERTAINTY_MS: u64 = 250;
+
+/// The maximum number of repeated rounds before a transaction proceeds with the grants that it has.
+const REPEATS_MAX: u8 = 3;
+
+/// The current round of lock requests or prepares of an attempt. Times are monotonic.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Round {
+    /// When the requests were sent.
+    pub(super) sent: u64,
+    /// Whether the round adds keys to an interactive transaction and does not read the others again.
+    pub(super) is_extension: bool,
+    is_pinned: bool,
+    repeats: u8,
+    /// When to repeat the round, while the transaction waits for a key to expire.
+    repeat_at: Option<u64>,
+}
+
+/// Bounds on a partition's clock minus the Coordinator's monotonic clock, in milliseconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ClockOffset {
+    min: i128,
+    max: i128,
+}
+
+/// What follows a complete round.
+enum Next {
+    Proceed,
+    Pin(Millis),
+    RepeatAfter(u64),
+}
+
+type Grants = BTreeMap<PartitionId, Grant>;
+
+impl Round {
+    pub(super) fn new(now: Now) -> Round {
+        Round { sent: now.mono, ..Round::default() }
+    }
+
+    /// Returns whether the wait for an expiring key is over.
+    pub(super) fn is_due(&self, now: Now) -> bool {
+        self.repeat_at.is_some_and(|at| at <= now.mono)
+    }
+
+    /// Stores a grant of this round, in place of the partition's earlier grant.
+    pub(super) fn record(&self, grants: &mut Grants, partition: PartitionId, mut grant: Grant) {
+        let offset = |mono: u64| i128::from(grant.stamp.0) - i128::from(mono);
+        grant.offset = ClockOffset { min: offset(grant.heard), max: offset(self.sent) };
+        match grants.get(&partition) {
+            // A pinned timestamp is not a clock reading.
+            Some(earlier) if self.is_pinned => grant.offset = earlier.offset,
+            Some(earlier) if self.is_extension => {
+                grant.expiries = grant.expiries.merge(earlier.expiries);
+            }
+            _ => {}
+        }
+        grants.insert(partition, grant);
+    }
+
+    fn next(&self, grants: &Grants, mode: Mode, uses_clock: bool, now: Now) -> Next {
+        if self.is_pinned || self.is_extension || grants.len() < 2 {
+            return Next::Proceed;
+        }
+        let (skew, latest) = (skew(grants), latest(grants));
+        let near = near_expiry(grants, now);
+        if self.repeats < REPEATS_MAX {
+            let is_slow = now.mono.saturating_sub(self.sent) > ROUND_MAX_MS;
+            // Gathered values may be large: they are sent again only once.
+            let may_repeat = mode != Mode::Gather || self.repeats == 0;
+            if is_slow && may_repeat && (uses_clock || near.is_some()) {
+                return Next::RepeatAfter(0);
+            }
+            // Near the limit, the transaction that set the TTLs may have measured a larger skew.
+            let any_missing = grants.values().any(|grant| grant.expiries.any_missing);
+            if let Some(left) = near.filter(|_| any_missing && skew > SKEW_MAX_MS / 2) {
+                return Next::RepeatAfter(left.min(UNCERTAINTY_MS) + 1);
+            }
+        }
+        // The shares of a write run when they are prepared, with the timestamp.
+        if skew > SKEW_MAX_MS || mode == Mode::Write {
+            return Next::Proceed;
+        }
+        let reads_ttl =
+            uses_clock && mode == Mode::Read && grants.values().any(|grant| grant.stamp != latest);
+        match reads_ttl || expires_by(grants, latest) {
+            true => Next::Pin(latest),
+            false => Next::Proceed,
+        }
+    }
+
+    /// Gives all grants the transaction's timestamp, if the clocks allow it. Returns false if a key
+    /// of an earlier round may have expired since, so that all keys must be read again.
+    pub(super) fn unify(&self, grants: &mut Grants, now: Now) -> bool {
+        if skew(grants) > SKEW_MAX_MS {
+            return !self.is_extension || near_expiry(grants, now).is_none();
+        }
+        let latest = latest(grants);
+        if self.is_extension && expires_by(grants, latest) {
+            return false;
+        }
+        grants.values_mut().for_each(|grant| grant.stamp = latest);
+        true
+    }
+}
+
+fn latest(grants: &Grants) -> Millis {
+    grants.values().map(|grant| grant.stamp).max().unwrap_or_default()
+}
+
+fn expires_by(grants: &Grants, stamp: Millis) -> bool {
+    grants.values().any(|grant| grant.expiries.next.is_some_and(|next| next <= stamp))
+}
+
+/// Returns the largest difference between two clocks that message delay cannot explain.
+fn skew(grants: &Grants) -> u64 {
+    let ahead = grants.values().map(|grant| grant.offset.min).max().unwrap_or_default();
+    let behind = grants.values().map(|grant| grant.offset.max).min().unwrap_or_default();
+    (ahead - behind).clamp(0, u64::MAX.into()) as u64
+}
+
+/// Returns the milliseconds until the next expiry, if it may be within [`UNCERTAINTY_MS`] of `now`.
+fn near_expiry(grants: &Grants, now: Now) -> Option<u64> {
+    let left = grants.values().filter_map(|grant| {
+        let next = i128::from(grant.expiries.next?.0) - i128::from(now.mono);
+        let is_near = next - grant.offset.max <= UNCERTAINTY_MS.into();
+        is_near.then(|| (next - grant.offset.min).clamp(0, UNCERTAINTY_MS.into()) as u64)
+    });
+    left.min()
+}
+
+/// Returns whether the work has several participants, and sets an expiry or reads a TTL.
+pub(super) fn uses_clock<M: Machine>(work: &Work) -> bool {
+    let batches = work.shares.iter().map(|(_, share)| &share.batch).chain([&work.script]);
+    work.shares.len() > 1 && batches.flat_map(|batch| batch.iter()).any(|op| M::uses_clock(&op))
+}
+
+impl<M: Machine> Transactions<M> {
+    /// Starts or schedules another round if the complete one does not determine the timestamp.
+    /// Returns whether it did.
+    pub(super) fn needs_round(
+        &mut self,
+        id: TxnId,
+        now: Now,
+        effects: &mut Vec<TxnEffect>,
+    ) -> bool {
+        let Some(txn) = self.current(id) else { return false };
+        let Phase::Locking { grants, .. } = &txn.phase else { return false };
+        match txn.round.next(grants, txn.work.mode, txn.uses_clock, now) {
+            Next::Proceed => return false,
+            Next::Pin(stamp) => self.repeat_round(id, Some(stamp), now, effects),
+            Next::RepeatAfter(0) => self.repeat_round(id, None, now, effects),
+            Next::RepeatAfter(ms) => txn.round.repeat_at = Some(now.mono.saturating_add(ms)),
+        }
+        true
+    }
+
+    /// Reads all keys again under the locks that the attempt holds.
+    pub(super) fn repeat_round(
+        &mut self,
+        id: TxnId,
+        pinned: Option<Millis>,
+        now: Now,
+        effects: &mut Vec<TxnEffect>,
+    ) {
+        let done_below = self.done_below();
+        let Some(txn) = self.current(id) else { return };
+        let Phase::Locking { waiting, grants } = &mut txn.phase else { return };
+        let repeats = txn.round.repeats.saturating_add(1);
+        txn.round = Round { is_pinned: pinned.is_some(), repeats, ..Round::new(now) };
+        (txn.answers, txn.gathered) = Default::default();
+        for ((partition, share), grant) in txn.work.shares.iter().zip(grants.values()) {
+            let (age, mode, share) = (txn.age, txn.work.mode, share.clone());
+            let lock = Box::new(Lock { txn: id, age, mode, share, done_below, pinned });
+            waiting.push(*partition);
+            effects.push(TxnEffect::Partition(*partition, ToPartition::Extend(lock, grant.term)));
+        }
+    }
+
+    /// Retries a write with a round of locks before its prepares, which gives it one timestamp.
+    pub(super) fn retry_with_timestamp(
+        &mut self,
+        id: TxnId,
+        now: Now,
+        effects: &mut Vec<TxnEffect>,
+    ) {
+        let Some(txn) = self.current(id) else { return };
+        if matches!(txn.phase, Phase::Preparing { .. } | Phase::Voting(_)) {
+            txn.uses_clock = true;
+            self.fail(id, now, effects);
+        }
+    }
+}
