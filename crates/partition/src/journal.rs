@@ -517,6 +517,7 @@ impl<M: Machine> Partition<M> {
         turn.persists.append(&mut output.persist);
         turn.fetches.append(&mut output.fetches);
         let committed = std::mem::take(&mut output.committed);
+        let stamped = self.replica.stamped();
         for entry in &committed {
             self.apply(entry.index, entry.term, &entry.data, effects, turn)?;
         }
@@ -524,7 +525,14 @@ impl<M: Machine> Partition<M> {
             journal.group.applied(last.index);
             // A leader has said that this life began: what it stamps since is of this time.
             if !journal.leads && self.replica.life_of(self.node) >= Some(self.life) {
-                self.stamps.follow(self.replica.stamped(), now.mono);
+                // An election commits an entry without a stamp, and perhaps old entries. Following
+                // those would put this partition's time behind that of the others.
+                let is_recent = self.replica.stamped() > stamped
+                    && last.term == journal.group.term()
+                    && !last.data.is_empty();
+                if is_recent || self.stamps.known().is_none() {
+                    self.stamps.follow(self.replica.stamped(), now.mono);
+                }
             }
         }
         output.committed = committed;
