@@ -222,7 +222,12 @@ fn sorted(
     let (mut by, mut alpha) = (options.by, options.alpha);
     if by.is_some_and(|by| !by.contains(&b'*')) {
         if !is_set || options.destination.is_none() {
-            if options.descending && !is_set {
+            if is_set {
+                // `LIMIT` must select the same members in every encoding. Redis keeps a small set of
+                // integers in this order.
+                elements
+                    .sort_by(|one, other| (parse_int(one), one).cmp(&(parse_int(other), other)));
+            } else if options.descending {
                 elements.reverse();
             }
             return Ok(elements.drain(told).collect());

@@ -3,6 +3,8 @@
 //!
 //! The replies in the scripts are those of redis-server 7.0.15.
 
+mod encodings;
+
 use super::argv::ArgvBuf;
 use super::client::{Client, Then};
 use super::facts::Facts;

@@ -73,7 +73,7 @@ const FREED: usize = 256;
 
 /// A sorted set.
 ///
-/// Scores are not NaN. Minus zero equals zero; which of the two a member has is kept.
+/// Scores are not NaN. Minus zero is stored as zero, as in a small set.
 ///
 /// A clone costs less than a microsecond, whatever the length: it shares everything. What either of
 /// the two changes afterwards is copied first, a leaf or a node at a time.
@@ -125,6 +125,7 @@ impl SortedSet {
     /// with its sign.
     pub fn insert(&mut self, member: &[u8], score: f64) -> Option<f64> {
         debug_assert!(!score.is_nan(), "NaN has no place in an order");
+        let score = score + 0.0;
         let hash = self.index.hash(member);
         self.index.prefetch_change(hash);
         let mut old = None;

@@ -273,8 +273,7 @@ impl<'a> Value<'a> {
         let placed = |index: usize, element: Element<'_>| {
             [&(index as u64).to_le_bytes(), &*element.text()].concat()
         };
-        // Minus zero equals zero.
-        let scored = |member: &[u8], score: f64| [&(score + 0.0).to_le_bytes(), member].concat();
+        let scored = |member: &[u8], score: f64| [&score.to_le_bytes(), member].concat();
         match self {
             Value::Large(Large::Hash(fields)) => fields.iter().for_each(|field| {
                 let expires = field.expires.map_or(Vec::new(), |at| at.0.to_le_bytes().to_vec());
@@ -452,7 +451,7 @@ mod tests {
         let small = |encoding, fill: &dyn Fn(&mut PackedMut<'_>, &[u8], f64)| {
             let mut bytes = Vec::new();
             let mut packed = PackedMut::new(&mut bytes);
-            let scores = [1.5, -0.0, 3.0, 3.0, f64::INFINITY];
+            let scores = [1.5, 0.0, 3.0, 3.0, f64::INFINITY];
             elements.iter().zip(scores).for_each(|(one, score)| fill(&mut packed, one, score));
             described(Value::Encoded(encoding, &bytes))
         };
@@ -485,6 +484,12 @@ mod tests {
         assert_eq!(list, of_large(Encoding::List));
         assert_eq!(set, of_large(Encoding::Set));
         assert_eq!(sorted, of_large(Encoding::SortedSet));
+        // A client can tell a score of minus zero from zero, so the digest must too.
+        let negative = small(Encoding::PackedSortedSet, &|packed, one, score| {
+            let score = if score == 0.0 { -0.0 } else { score };
+            assert_eq!(packed.set_score(one.into(), score), Ok(None));
+        });
+        assert_ne!(negative, sorted);
     }
 
     #[test]

@@ -67,7 +67,7 @@ impl<'a> Cut<'a> {
 pub struct ScoredMember<'a> {
     /// What is unique.
     pub member: &'a [u8],
-    /// What it is ordered by, then by member. Minus zero keeps its sign and is equal to zero.
+    /// What it is ordered by, then by member.
     pub score: f64,
 }
 
