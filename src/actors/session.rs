@@ -41,7 +41,7 @@ use quorate_commands::acl::{AclCommand, public_words};
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::blocked::BlockedCall;
 use quorate_commands::client::{Client, Then};
-use quorate_commands::latency;
+use quorate_commands::latency::{self, Spelling};
 use quorate_commands::node_query::NodeQuery;
 use quorate_commands::plan::{self, PieceLayout, Placing, Plan};
 use quorate_commands::pubsub::{self, PubSubCall};
@@ -49,9 +49,9 @@ use quorate_commands::reply::Reply;
 use quorate_commands::scan::Walk;
 use quorate_commands::scripts::ScriptCommand;
 use quorate_commands::spec::{
-    self, ADMIN, BLOCKING, KEY, LOADING, NO_AUTH, Run, STREAM_BLOCKS, Spec, WRITE,
+    self, ADMIN, BLOCKING, LOADING, NO_AUTH, Run, STREAM_BLOCKS, Spec, WRITE,
 };
-use quorate_commands::tracking::visit_keys_read;
+use quorate_commands::tracking::{visit_keys_read, writes_one_key};
 use quorate_commands::transaction::{Queue, Script, Watching};
 use quorate_config::Encryption;
 use quorate_resp::{Limits, Requests};
@@ -127,6 +127,8 @@ struct Session {
     held: ArgvBuf,
     /// The command that waits for all before it, for the slow log.
     said: Vec<Vec<u8>>,
+    /// The name of the first gathered command as the client spelled it, for the slow log.
+    spelling: Spelling,
     /// Whether its client does not want its reply.
     mute: bool,
     /// Which of the arbiter's settings it knows.
@@ -161,6 +163,8 @@ struct State {
     outlet: Rc<Outlet>,
     /// The arbiter was seen not to have stood still, since it was last read from the client.
     is_awake: bool,
+    /// The held request calls only `no-writes` scripts, so a pause of writes does not apply to it.
+    passes_pause: bool,
 }
 
 /// What a client that keeps copies of keys reads.
@@ -248,6 +252,7 @@ impl Session {
                 entry: entry.clone(),
                 reads: Reads::default(),
                 is_awake: false,
+                passes_pause: false,
                 outlet,
             },
             local,
@@ -255,6 +260,7 @@ impl Session {
             feed: None,
             held: ArgvBuf::default(),
             said: Vec::new(),
+            spelling: Spelling::default(),
             mute: false,
             settings: 0,
             limits,
@@ -332,7 +338,10 @@ impl Session {
                         self.write_out().await?;
                         self.note_last(begun);
                     }
-                    Next::Watch(keys, plan) => Box::pin(self.watch(keys, plan)).await?,
+                    Next::Watch(keys, plan) => {
+                        Box::pin(self.watch(keys, plan)).await?;
+                        self.note_last(begun);
+                    }
                     Next::Exec(work, script) => {
                         Box::pin(self.exec(work, script)).await?;
                         self.note_last(begun);
@@ -443,6 +452,9 @@ impl Session {
                 next = Next::Flush;
                 break;
             }
+            if bytes == 0 {
+                self.spelling.note(argv.name());
+            }
             bytes += argv.bytes();
             self.state.client.begin_answer();
             let request = request(argv, &mut self.state, &self.local, &mut self.gathered);
@@ -476,6 +488,7 @@ impl Session {
                 break;
             }
         }
+        self.state.passes_pause = false;
         let done = self.requests.done();
         self.input.drain(..done);
         self.requests.dropped(done);
@@ -565,7 +578,7 @@ fn request(
             Err(Barred::Unconfirmed) => return Some(Next::Unconfirmed),
         }
     }
-    if local.holds(spec, state.queue.as_ref()) {
+    if local.holds(spec, state.queue.as_ref()) && !std::mem::take(&mut state.passes_pause) {
         return Some(Next::Held);
     }
     if spec.name == "reset" && state.client.topics.any() {
@@ -621,7 +634,10 @@ fn request(
                 None
             }
             Some(next) => Some(next),
-            None => answered(local, Some(spec), gathered),
+            None => {
+                note_untimed(spec, argv, &state.client, local);
+                answered(local, Some(spec), gathered)
+            }
         };
     }
     let client = &mut state.client;
@@ -631,6 +647,8 @@ fn request(
         if spec.flags & BLOCKING != 0
             && let Some((call, ms)) = BlockedCall::new(spec, argv, &place)
         {
+            // As in Redis, the time spent waiting does not count.
+            note_untimed(spec, argv, client, local);
             state.entry.login.ongoing.replace(argv.from(0).collect());
             return Some(Next::Block(call, ms));
         }
@@ -675,7 +693,9 @@ fn request(
                 }
                 let then = run(client, &local.facts(), argv, &mut reply);
                 state.outlet.speak(client.resp3);
-                local.spend(spec, begun.elapsed());
+                let took = begun.elapsed();
+                local.spend(spec, took);
+                local.note_round(took, Some(spec), client, || said(argv));
                 answered(local, Some(spec), gathered);
                 if then == Then::Reset {
                     state.queue = None;
@@ -692,7 +712,10 @@ fn request(
                 client.active_at = local.setup.steady();
                 return match run(client, &local.facts(), argv, &mut reply) {
                     Some(query) => Some(Next::NodeQuery(query)),
-                    None => answered(local, Some(spec), gathered),
+                    None => {
+                        note_untimed(spec, argv, client, local);
+                        answered(local, Some(spec), gathered)
+                    }
                 };
             }
             Plan::PubSub(call) => {
@@ -701,6 +724,7 @@ fn request(
                 return match call {
                     PubSubCall::Publish(kind) if is_answered && is_awake(state, local) => {
                         publish(kind, argv, state, local, &mut reply);
+                        note_untimed(spec, argv, &state.client, local);
                         answered(local, Some(spec), gathered)
                     }
                     call => Some(Next::Messages(call, argv.from(0).collect())),
@@ -755,9 +779,15 @@ fn note_reads(spec: &Spec, argv: Argv<'_>, state: &mut State) {
     match queue {
         Some(queue) if spec.executes() => queue.visit_keys_read(client.table, &mut note),
         Some(_) => return,
-        None if client.tracking.no_loop && spec.flags & WRITE != 0 && spec.keys == KEY => {
+        None if client.tracking.no_loop && writes_one_key(spec, argv) => {
             reads.any = true;
             reads.writes.push(argv.get(1));
+        }
+        None if client.tracking.no_loop && spec.callee().is_some() => {
+            visit_keys_read(spec, argv, client.table, &mut |key| {
+                note(key);
+                reads.writes.push(key);
+            });
         }
         None => visit_keys_read(spec, argv, client.table, &mut note),
     }
@@ -770,6 +800,11 @@ fn note_reads(spec: &Spec, argv: Argv<'_>, state: &mut State) {
 fn is_awake(state: &mut State, local: &Local) -> bool {
     state.is_awake = state.is_awake || !local.has_slept();
     state.is_awake
+}
+
+/// Offers the slow log a command that is not timed. It is logged only if the threshold is zero.
+fn note_untimed(spec: &Spec, argv: Argv<'_>, client: &Client, local: &Local) {
+    local.note_round(Duration::ZERO, Some(spec), client, || said(argv));
 }
 
 /// A request's words for the slow log, without secrets.

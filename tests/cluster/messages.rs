@@ -503,3 +503,35 @@ fn copies_and_large_replies_go_together() {
     }
     assert_eq!(told, [true, false], "the replies, and then the news");
 }
+
+#[test]
+fn noloop_client_is_not_notified_of_its_own_writes() {
+    let cluster = Cluster::start();
+    let mut client = Client::connect(cluster.ports(1).client, Protocol::Resp3).unwrap();
+    let (a, b) = (cluster.key_on(2, "a"), cluster.key_on(3, "b"));
+    assert_eq!(client.say("CLIENT TRACKING ON NOLOOP"), "OK");
+    let mut notified = |words: &[&str]| {
+        let mut keys = Vec::new();
+        // A read waits for the notifications of all earlier writes.
+        for words in [words, &["MGET", &a, &b]] {
+            let reply = client.ask_tracking(words, &mut |key| keys.extend(key.map(str::to_owned)));
+            assert!(!reply.starts_with('-'), "{reply}");
+        }
+        keys
+    };
+    let script = "for _, key in ipairs(KEYS) do redis.call('del', key) redis.call('del', key) \
+        redis.call('set', key, 1) redis.call('incr', key) end";
+    let writes: [&[&str]; 6] = [
+        &["SET", &a, "1"],
+        &["EVAL", script, "1", &a],
+        &["EVAL", &format!("for i = 1, 1e7 do end {script}"), "1", &b],
+        &["GETSET", &a, "2"],
+        &["DEL", &a],
+        &["ZADD", &a, "1", "member"],
+    ];
+    for words in writes {
+        assert_eq!(notified(words), [""; 0], "{words:?}");
+    }
+    assert_eq!(cluster.connect(2).say(&format!("SET {b} other")), "OK");
+    assert_eq!(notified(&["EVAL", script, "1", &b]), [b.as_str()]);
+}

@@ -1,7 +1,7 @@
 //! Commands about the node and its connections, and the limits of what clients may do to it.
 
 use crate::harness::{
-    Client, Cluster, PATIENCE, Protocol, dial, eventually, expect, read_on, read_to_end,
+    Client, Cluster, PATIENCE, Protocol, dial, eventually, expect, read_on, read_to_end, show,
 };
 use quorate::net::frame;
 use quorate_base::ids::NodeId;
@@ -90,6 +90,37 @@ fn client_list_shows_what_is_buffered() {
         let waits = |line: &String| field(line, "omem").parse::<u64>().unwrap() > 0;
         clients(&mut watcher).iter().any(waits).then_some(())
     });
+}
+
+#[test]
+fn a_pause_of_writes_holds_messages_and_lets_read_only_scripts_run() {
+    let cluster = Cluster::start_in_memory();
+    let (mut admin, mut reader) = (cluster.connect(1), cluster.connect(1));
+    // Another node loads them, so the paused node has not seen their flags.
+    let mut loader = cluster.connect(2);
+    let script = "#!lua flags=no-writes\nreturn 1";
+    let sha = show(&loader.ask(&["SCRIPT", "LOAD", script]));
+    let library = "#!lua name=lib\nredis.register_function('write', function() return 1 end) \
+        redis.register_function{function_name='read', callback=function() return 1 end, \
+        flags={'no-writes'}}";
+    loader.ask(&["FUNCTION", "LOAD", library]).unwrap();
+    assert_eq!(admin.say("CLIENT PAUSE 600000 WRITE"), "OK");
+    let writes = ["PUBLISH c m", "SPUBLISH c m", "PFCOUNT h", "FCALL write 0", "EVAL return(1) 0"];
+    let mut writers = writes.map(|line| {
+        let mut writer = cluster.connect(1);
+        writer.send(&line.split(' ').collect::<Vec<_>>());
+        writer
+    });
+    assert_eq!(reader.say(&format!("EVALSHA {} 0", sha.trim_matches('"'))), "1");
+    assert_eq!(show(&reader.ask(&["EVAL", &format!("{script} + 1"), "0"])), "2");
+    let transaction = ["FCALL read 0", "MULTI", "FCALL read 0", "EXEC"].map(String::from);
+    assert_eq!(reader.pipeline(&transaction), ["1", "OK", "QUEUED", "[1]"]);
+    eventually("all writes are held", PATIENCE, || {
+        (figure(&mut admin, "blocked_clients") == Some(writes.len() as u64)).then_some(())
+    });
+    assert_eq!(admin.say("CLIENT UNPAUSE"), "OK");
+    let replies = writers.each_mut().map(|writer| writer.next(PATIENCE).unwrap());
+    assert_eq!(replies, ["0", "0", "0", "1", "1"]);
 }
 
 #[test]
@@ -382,9 +413,17 @@ fn slow_commands_are_logged_whichever_arbiter_served_them() {
     all[2].pipeline(&["SET slow 1".into(), "GET slow".into(), "GET slow".into()]);
     let entries = all[0].say("SLOWLOG GET");
     assert!(
-        entries.contains(r#"["set" "slow" "1" "... (and 2 more commands with it)"]"#),
+        entries.contains(r#"["SET" "slow" "1" "... (and 2 more commands with it)"]"#),
         "{entries}"
     );
+    let lines =
+        ["PiNg", "gEt slow", "Multi", "Discard", "Watch slow", "Publish c m", "BLpop list 0.01"];
+    for line in lines {
+        all[2].say(line);
+        let entries = all[0].say("SLOWLOG GET 3");
+        let words = format!("[\"{}\"]", line.replace(' ', "\" \""));
+        assert!(entries.contains(&words), "{line}: {entries}");
+    }
 }
 
 #[test]

@@ -101,6 +101,34 @@ pub fn clip<'w>(argv: impl ExactSizeIterator<Item = &'w [u8]>) -> Vec<Vec<u8>> {
     clipped
 }
 
+/// The letter case of a command name. An operation keeps only the command's code, so the slow log needs
+/// this to show the name as the client sent it.
+#[derive(Debug, Default)]
+pub struct Spelling(Vec<u8>);
+
+impl Spelling {
+    /// Remembers a name, unless it is too long to be a command.
+    #[inline]
+    pub fn note(&mut self, name: &[u8]) {
+        self.0.clear();
+        if name.len() <= WORD_BYTES_MAX {
+            self.0.extend_from_slice(name);
+        }
+    }
+
+    /// Returns a lower-case name in the remembered spelling. Another command's name is returned in upper
+    /// case if the remembered one was.
+    pub fn of(&self, name: &str) -> Vec<u8> {
+        if self.0.eq_ignore_ascii_case(name.as_bytes()) {
+            self.0.clone()
+        } else if self.0.iter().any(u8::is_ascii_lowercase) {
+            name.into()
+        } else {
+            name.to_ascii_uppercase().into()
+        }
+    }
+}
+
 /// An arbiter's slow log.
 #[derive(Clone, Debug, Default)]
 pub struct SlowLog(VecDeque<Slow>);

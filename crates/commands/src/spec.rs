@@ -609,9 +609,12 @@ impl Spec {
         }
     }
 
-    /// Whether it writes, or calls a script that may.
+    /// Whether it writes, or calls a script that may. As in Redis, publishing a message and `PFCOUNT`
+    /// count as writes.
     pub fn may_write(&self) -> bool {
-        self.flags & WRITE != 0 || self.callee().is_some() && self.flags & READONLY == 0
+        self.flags & WRITE != 0
+            || self.callee().is_some() && self.flags & READONLY == 0
+            || matches!(self.name, "publish" | "spublish" | "pfcount")
     }
 
     /// Whether it is `MULTI`.

@@ -185,14 +185,21 @@ pub fn visit_keys_read(
     Redis::keys(&probe.op(0), &mut |_, key| visit(key));
 }
 
+/// Returns whether a command writes, and its first argument is its only key.
+pub fn writes_one_key(spec: &spec::Spec, argv: Argv<'_>) -> bool {
+    spec.flags & spec::WRITE != 0 && spec.keys.positions(argv.len()).eq([1])
+}
+
 /// Whether a reply says that a command has changed its key: once, and no more often.
 pub fn surely_changes(code: OpCode, reply: &[u8]) -> bool {
     let Some((spec, _)) = spec::by_code(code) else { return false };
     match spec.name {
-        "set" | "setex" | "psetex" => reply.starts_with(b"+OK"),
-        "del" | "unlink" | "hdel" | "srem" | "zrem" | "sadd" | "expire" | "pexpire" | "persist" => {
-            reply.starts_with(b":") && !reply.starts_with(b":0")
-        }
+        "set" | "setex" | "psetex" | "mset" | "hmset" => reply.starts_with(b"+OK"),
+        "del" | "unlink" | "hdel" | "srem" | "zrem" | "sadd" | "expire" | "pexpire" | "persist"
+        | "expireat" | "pexpireat" | "setnx" | "hsetnx" | "lpushx" | "rpushx" | "lrem" | "zadd"
+        | "xdel" => reply.starts_with(b":") && !reply.starts_with(b":0"),
+        "getdel" | "getset" | "incrbyfloat" | "hincrbyfloat" | "lpop" | "rpop" | "spop"
+        | "xadd" => reply.starts_with(b"$") && !reply.starts_with(b"$-1"),
         "append" | "incr" | "decr" | "incrby" | "decrby" | "hset" | "hincrby" | "lpush"
         | "rpush" => reply.starts_with(b":"),
         _ => false,

@@ -59,6 +59,8 @@ pub struct Workspace {
     effects: Batch,
     /// Effects that were replaced by the final states of their keys.
     replaced: Batch,
+    /// If recorded: each key once for every command that changed it.
+    changed: Option<Vec<Vec<u8>>>,
     /// The code of the effects. As in Redis, the first write decides whether the script needs memory.
     kind: Option<OpCode>,
     emptied: [bool; TABLES],
@@ -99,6 +101,7 @@ impl Workspace {
             command: Batch::new(),
             effects: Batch::new(),
             replaced: Batch::new(),
+            changed: None,
             kind: None,
             emptied: [false; TABLES],
             effort: Effort::default(),
@@ -120,6 +123,17 @@ impl Workspace {
         self.scratch.seed(seed);
         self.dice = seed;
         self.kind = ignores_memory.then_some(EFFECT);
+    }
+
+    /// Starts recording the keys that this run changes.
+    pub fn record_changes(&mut self) {
+        self.changed = Some(Vec::new());
+    }
+
+    /// Returns the recorded keys. The effects cause at least one change event for each entry.
+    #[inline]
+    pub fn changes_made(&self) -> &[Vec<u8>] {
+        self.changed.as_deref().unwrap_or_default()
     }
 
     /// Runs a command on data whose number of words is right, and appends its reply.
@@ -221,7 +235,14 @@ impl Workspace {
             self.grown = self.grown.saturating_add(growth);
         }
         self.scratch.begin(stamp, access);
-        Redis::run(op, &mut self.scratch, stamp, reply);
+        match &mut self.changed {
+            Some(changed) if access == Access::Write && !self.scratch.is_heard() => {
+                self.scratch.hear(true);
+                Redis::run(op, &mut self.scratch, stamp, reply);
+                changed.extend(self.scratch.take_told().into_keys().map(|(_, key)| key));
+            }
+            _ => Redis::run(op, &mut self.scratch, stamp, reply),
+        }
         // A write whose reply is too long was carried out all the same.
         let told = &reply[begun..];
         Ok(access == Access::Write && (!Redis::has_failed(told) || told.starts_with(b"-UNKNOWN")))
@@ -322,6 +343,7 @@ impl Workspace {
         }
         self.drop_copies();
         self.effects.clear();
+        self.changed = None;
         (self.grown, self.replay) = (0, ReplayTime::default());
         (self.emptied, self.effort, self.copied_bytes) = ([false; TABLES], Effort::default(), 0);
     }

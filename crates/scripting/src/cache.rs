@@ -7,6 +7,7 @@
 use super::libraries::Libraries;
 use quorate_base::ids::Now;
 use quorate_commands::catalog::{CatalogAnswer, NO_LIBRARIES};
+use quorate_commands::scripts::Callee;
 use quorate_lua::{ScriptFlags, Sha};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -119,6 +120,16 @@ impl CatalogCache {
         self.libraries
             .function(name)
             .filter(|_| self.compiled == self.told && self.age(now) < LEASE_MS)
+    }
+
+    /// Returns the script or function that the first argument of a call names, if it is cached.
+    #[inline]
+    pub fn program(&self, callee: Callee, name: &[u8], now: Now) -> Option<&Program> {
+        match callee {
+            Callee::Source => self.script(Sha::of(name)),
+            Callee::Digest => self.script(Sha::parse(name)?),
+            Callee::Function => self.function(name, now),
+        }
     }
 
     /// The libraries as they were last compiled, and their version.

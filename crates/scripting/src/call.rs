@@ -119,12 +119,20 @@ pub struct CallList {
     texts: Vec<Arc<[u8]>>,
     /// Those of the user whose calls are appended.
     restrictions: Arc<[u8]>,
+    /// Flags that every appended call gets.
+    flags: ScriptFlags,
 }
 
 impl CallList {
     /// Calls that are appended from now on are those of a user with these restrictions.
     pub fn restrict(&mut self, restrictions: Arc<[u8]>) {
         self.restrictions = restrictions;
+    }
+
+    /// Sets whether calls that are appended from now on report their changes as [`Notice::Changed`].
+    #[inline]
+    pub fn report_changes(&mut self, reports: bool) {
+        self.flags = if reports { REPORTS_CHANGES } else { ScriptFlags::default() };
     }
 
     /// Appends a client's call of `program`. `micros` and `seed` are its time and its chance.
@@ -140,7 +148,7 @@ impl CallList {
         (micros, seed): (u64, u64),
     ) -> Result<(), &'static str> {
         let keys = callee.keys(argv.get(2), argv.len() - 3)?;
-        let mut flags = program.flags;
+        let mut flags = ScriptFlags(program.flags.0 | self.flags.0);
         if spec.flags & READONLY != 0 {
             if flags.has(ScriptFlags::DECLARED) && !flags.has(ScriptFlags::NO_WRITES) {
                 return Err("ERR Can not execute a script with write flag using *_ro command.");
@@ -213,6 +221,9 @@ impl CallList {
     }
 }
 
+/// A flag of a call, which no script can declare: see [`CallList::report_changes`].
+pub(super) const REPORTS_CHANGES: ScriptFlags = ScriptFlags(1 << 7);
+
 /// First bytes of answers that are more than a reply, or less. No reply begins so.
 pub(super) const NEEDS_LOCKS: u8 = 1;
 pub(super) const NEEDS_TEXT: u8 = 2;
@@ -255,6 +266,8 @@ pub enum Notice<'a> {
     Log(u8, &'a [u8]),
     /// For `ACL LOG`: what the script was denied.
     Denied(DenialReason, &'a [u8]),
+    /// For `CLIENT TRACKING ... NOLOOP`: one command of the script changed this key.
+    Changed(&'a [u8]),
 }
 
 impl Notice<'_> {
@@ -264,6 +277,7 @@ impl Notice<'_> {
             Notice::PublishToShard(channel, message) => (1, *channel, *message),
             Notice::Log(level, line) => (2, std::slice::from_ref(level), *line),
             Notice::Denied(reason, object) => (3 + *reason as u8, &[][..], *object),
+            Notice::Changed(key) => (u8::MAX, *key, &[][..]),
         };
         out.push(kind);
         for part in [subject, text] {
@@ -289,6 +303,7 @@ impl<'a> Iterator for Notices<'a> {
             0 => Notice::Publish(subject, text),
             1 => Notice::PublishToShard(subject, text),
             2 => Notice::Log(*subject.first()?, text),
+            &u8::MAX => Notice::Changed(subject),
             _ => Notice::Denied(*DenialReason::ALL.get(usize::from(kind - 3))?, text),
         })
     }

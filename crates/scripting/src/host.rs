@@ -126,9 +126,7 @@ impl<'a> ScriptHost<'a> {
             self.note(Notice::Denied(denial.reason, &denial.object));
             return Err(denial.script_error());
         }
-        let writes =
-            || spec.flags & WRITE != 0 || matches!(spec.name, "publish" | "spublish" | "pfcount");
-        if self.call.flags.has(ScriptFlags::NO_WRITES) && writes() {
+        if self.call.flags.has(ScriptFlags::NO_WRITES) && spec.may_write() {
             return Err("ERR Write commands are not allowed from read-only scripts.".into());
         }
         if quorate_commands::waits_for_entries(spec, argv) {

@@ -163,6 +163,9 @@ impl Evaluator {
         let (table, resp3, begun) = (op.head.table, op.head.resp3, out.len());
         let place = Placing { atlas, hasher: *hasher, table, resp3, key_bytes_max: limits.key };
         workspace.begin(call.seed, call.flags.has(ScriptFlags::ALLOW_OOM));
+        if call.flags.has(call::REPORTS_CHANGES) {
+            workspace.record_changes();
+        }
         let mut host = ScriptHost::new(
             (&call, rights.as_deref()),
             workspace,
@@ -190,13 +193,16 @@ impl Evaluator {
             }
             ran = interpreter.run(&asked, &mut host, out);
         }
-        let (unfinished, notices) = host.end();
+        let (unfinished, mut notices) = host.end();
         if ran.is_ok() && !source.is_guessing() && !workspace.condense(&place) {
             out.truncate(begun);
             workspace.clear();
             return self.fail(TOO_DEAR, out);
         }
         let Err(interrupted) = ran else {
+            for key in self.workspace.changes_made() {
+                call::Notice::Changed(key).write(&mut notices);
+            }
             call::enclose(&notices, out, begun);
             return Ok(());
         };

@@ -69,6 +69,11 @@ impl Local {
         })
     }
 
+    /// Returns whether a pause of writes only is in force.
+    pub fn pauses_writes_only(&self) -> bool {
+        self.pauses.pause.get().is_some_and(|pause| pause.writes_only)
+    }
+
     /// A pause holds a Session back, or does no more.
     pub fn block(&self, blocked: bool) {
         let count = self.pauses.blocked.get();

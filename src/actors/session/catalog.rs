@@ -117,6 +117,17 @@ pub(super) async fn find(
     Ok(program)
 }
 
+/// Returns whether a call names a script or function with the flag `no-writes`.
+pub(super) async fn is_read_only(local: &Rc<Local>, callee: Callee, argv: Argv<'_>) -> bool {
+    let (name, now) = (argv.get(1), (local.setup.clock)());
+    let known = local.scripts.cache.borrow().program(callee, name, now).map(|known| known.flags);
+    let flags = match known {
+        Some(flags) => Some(flags),
+        None => find(local, callee, argv).await.ok().map(|program| program.flags),
+    };
+    flags.is_some_and(|flags| flags.has(quorate_lua::ScriptFlags::NO_WRITES))
+}
+
 fn compile(local: &Local, text: &[u8], max: Duration) -> Result<Program, Refused> {
     let (sha, begun) = (Sha::of(text), Instant::now());
     let flags =

@@ -1,12 +1,14 @@
 //! What a Session does beside serving keys: commands about the whole node, pauses, monitors, and
 //! looking after a client that is slow to read.
 
-use super::{READ_SOME, STALL, Session, UNSENT_BYTES};
+use super::{READ_SOME, STALL, Session, UNSENT_BYTES, catalog};
 use crate::actors::bucket::{Ask, Watch};
 use crate::actors::local::{Local, MONITOR_QUEUE};
 use crate::actors::metrics::{Forget, Refresh};
 use quorate_base::ids::TableIndex;
+use quorate_batch::machine::Machine;
 use quorate_batch::{Batch, Replies};
+use quorate_commands::Redis;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::latency;
 use quorate_commands::node_query::{LookFn, NodeQuery, Question, Show};
@@ -86,8 +88,8 @@ impl Session {
         self.local.note_round(took, Some(first.0), &self.state.client, || {
             let op = batch.op(0);
             let name = spec::full_name(first.0);
-            let name = name.split('|').next().unwrap_or_default();
-            let argv: Vec<&[u8]> = std::iter::once(name.as_bytes()).chain(op.args.iter()).collect();
+            let name = self.spelling.of(name.split('|').next().unwrap_or_default());
+            let argv: Vec<&[u8]> = std::iter::once(&name[..]).chain(op.args.iter()).collect();
             let mut argv = latency::clip(argv.into_iter());
             if batch.len() > 1 {
                 let more = batch.len() - 1;
@@ -101,7 +103,10 @@ impl Session {
     #[cold]
     fn confirm_writes(&self, batch: &Batch, replies: &Replies) {
         for (index, op) in batch.iter().enumerate().take(replies.len()) {
-            if tracking::surely_changes(op.head.code, replies.get(index)) {
+            // The reply to a command on several keys does not say which of them it changed.
+            let mut keys = 0;
+            Redis::keys(&op, &mut |_, _| keys += 1);
+            if keys == 1 && tracking::surely_changes(op.head.code, replies.get(index)) {
                 self.local.confirm_write(self.state.client.id, op.args.get(0));
             }
         }
@@ -217,6 +222,10 @@ impl Session {
 
     /// Waits until a pause is over, or the Session is to end.
     pub(super) async fn wait_for_pause(&mut self) -> io::Result<()> {
+        if self.local.pauses_writes_only() && self.holds_read_only_scripts().await {
+            self.state.passes_pause = true;
+            return Ok(());
+        }
         self.local.block(true);
         poll_fn(|context| {
             let ends = self.entry.signal.poll(context);
@@ -231,6 +240,24 @@ impl Session {
             true => Err(killed()),
             false => Ok(()),
         }
+    }
+
+    /// Returns whether the held request counts as a write only because it calls scripts, and all of them
+    /// have the flag `no-writes`.
+    async fn holds_read_only_scripts(&self) -> bool {
+        let held = self.held.argv();
+        let Some(spec) = spec::find(held) else { return false };
+        let commands: Vec<_> = match &self.state.queue {
+            Some(queue) if spec.executes() => queue.commands().collect(),
+            _ => vec![(spec, held)],
+        };
+        for (spec, argv) in commands.into_iter().filter(|(spec, _)| spec.may_write()) {
+            let Some(callee) = spec.callee() else { return false };
+            if !catalog::is_read_only(&self.local, callee, argv).await {
+                return false;
+            }
+        }
+        true
     }
 
     /// Passes on what the node's clients ask, until the client itself says something.

@@ -18,7 +18,6 @@ use quorate_commands::reply::Reply;
 use quorate_commands::scripts::{Callee, ScriptCommand};
 use quorate_commands::spec::{self, Run, Spec};
 use quorate_commands::transaction::Queue;
-use quorate_lua::Sha;
 use quorate_pubsub::TopicKind;
 use quorate_scripting::call::{CallAnswer, CallList, Notice};
 use quorate_scripting::convoys::CONVOY_CALLS_MAX;
@@ -99,13 +98,8 @@ async fn resolve(
 ) -> Result<(), Vec<u8>> {
     let chance = (micros, local.seed(micros));
     {
-        let (cache, name) = (local.scripts.cache.borrow(), argv.get(1));
-        let known = match callee {
-            Callee::Source => cache.script(Sha::of(name)),
-            Callee::Digest => Sha::parse(name).and_then(|sha| cache.script(sha)),
-            Callee::Function => cache.function(name, now),
-        };
-        if let Some(program) = known {
+        let cache = local.scripts.cache.borrow();
+        if let Some(program) = cache.program(callee, argv.get(1), now) {
             return Ok(list.push((spec, callee), argv, program, place, chance)?);
         }
     }
@@ -129,6 +123,7 @@ impl Session {
         let (local, begun) = (self.local.clone(), Instant::now());
         let (place, clocks) = (place(&self.state.client, &local), look(&local, begun).await);
         calls.list.restrict(self.state.guard.restrictions());
+        calls.list.report_changes(self.state.reads.writing);
         for index in 0..calls.len() {
             let Asked { spec, callee, ref words, .. } = calls.asked[index];
             let argv = calls.words.argv().part(words.clone());
@@ -318,6 +313,10 @@ impl Session {
                 Notice::PublishToShard(channel, message) => (TopicKind::Shard, channel, message),
                 Notice::Denied(reason, object) => {
                     self.local.deny(Denial::new(reason, object), "lua", &self.state.client);
+                    continue;
+                }
+                Notice::Changed(key) => {
+                    self.local.confirm_write(self.state.client.id, key);
                     continue;
                 }
                 Notice::Log(level, line) => {

@@ -69,6 +69,7 @@ impl Workspace {
             return took <= REPLAY_MAX;
         }
         self.replaced = std::mem::take(&mut self.effects);
+        self.changed = None;
         for copy in written() {
             let (KeyRef { table, hash, name }, kind) =
                 (copy.key(&self.names), self.kind.unwrap_or(EFFECT));
