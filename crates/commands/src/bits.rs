@@ -246,12 +246,20 @@ fn bitop(call: &mut Call<'_>) {
         return call.reply.error("ERR BITOP NOT must be called with a single source key.");
     }
     let mut result: Vec<u8> = Vec::new();
-    for index in 2..args.len() {
+    // For AND, the bytes from here on are zero in some source.
+    let mut shortest = usize::MAX;
+    for (index, count) in call.distinct_keys(2..args.len()) {
         let hash = call.tables.hasher().hash(args.get(index));
         let item = call.tables.get(call.table, hash, args.get(index));
         let Ok(value) = item.map_or(Ok(&[][..]), |item| item.value().string()) else {
             return call.reply.error(WRONG_TYPE);
         };
+        shortest = shortest.min(value.len());
+        // An even number of copies cancels out, and only contributes its length.
+        if combine == Combine::Xor && count.is_multiple_of(2) {
+            result.resize(result.len().max(value.len()), 0);
+            continue;
+        }
         if index == 2 {
             result.extend_from_slice(value);
             continue;
@@ -260,16 +268,15 @@ fn bitop(call: &mut Call<'_>) {
         if result.len() < value.len() {
             result.resize(value.len(), 0);
         }
-        let (common, rest) = result.split_at_mut(value.len());
-        let pairs = common.iter_mut().zip(value);
+        let pairs = result.iter_mut().zip(value);
         match combine {
-            Combine::And => {
-                pairs.for_each(|(byte, other)| *byte &= other);
-                rest.fill(0);
-            }
+            Combine::And => pairs.for_each(|(byte, other)| *byte &= other),
             Combine::Or => pairs.for_each(|(byte, other)| *byte |= other),
             Combine::Xor | Combine::Not => pairs.for_each(|(byte, other)| *byte ^= other),
         }
+    }
+    if combine == Combine::And {
+        result.iter_mut().skip(shortest).for_each(|byte| *byte = 0);
     }
     if combine == Combine::Not {
         result.iter_mut().for_each(|byte| *byte = !*byte);

@@ -262,9 +262,10 @@ fn client_list(_: &Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> 
         4 if option("type") => selection.of_type = Some(client_type(argv.get(3), reply)?),
         4.. if option("id") => {
             let id = |word| parse_int(word).map(|id| id as u64);
-            let Some(ids) = argv.from(3).map(id).collect::<Option<Vec<u64>>>() else {
+            let Some(mut ids) = argv.from(3).map(id).collect::<Option<Vec<u64>>>() else {
                 return refuse(reply, "ERR Invalid client ID");
             };
+            ids.sort_unstable();
             selection.ids = Some(ids);
         }
         _ => return refuse(reply, SYNTAX),

@@ -217,12 +217,9 @@ fn run_on_values(
     copy.desk.begin(now, Access::Write);
     let writes = spec.access() == Access::Write;
     let mut before: Vec<(KeyRef<'_>, Record, Option<OneValue>)> = Vec::new();
-    for &at in keys {
+    for (at, _) in call.distinct_keys(keys.iter().copied()) {
         let name = call.args.get(at);
         let key = KeyRef { table: call.table, hash: hasher.hash(name), name };
-        if before.iter().any(|(other, ..)| other.name == name) {
-            continue;
-        }
         let record = held(call, key);
         let lives = |value: &Sibling| value.lives(now);
         let winner = match record.winner(rule, lives) {

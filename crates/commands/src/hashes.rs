@@ -6,7 +6,8 @@ use super::float::{Float, is_infinite};
 use super::reply::Reply;
 use super::scan::{ElementScan, answer_elements};
 use super::spec::{
-    ANSWERS_VALUES, CommandGroup, DENYOOM, Doc, FAST, KEY, READONLY, Spec, Split, WRITE, data,
+    ANSWERS_VALUES, CommandGroup, DENYOOM, Doc, FAST, GOES_THROUGH, KEY, READONLY, Spec, Split,
+    WRITE, data,
 };
 use super::strings::Unit;
 use super::{Answer, Call, CommandError, NOT_AN_INTEGER, SYNTAX, fallible, wrong_arity_text};
@@ -61,7 +62,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("2.6.0", "O(1)", "Adds a floating-point number to a field's number, which begins at 0.", "key field increment") },
     Spec { name: "hrandfield", arity: -2, flags: READONLY | ANSWERS_VALUES, keys: KEY, run: data(114, fallible!(hrandfield), Split::Single),
         doc: doc("6.2.0", "O(N) with N the number of fields answered", "Names fields of a hash by chance.", "key [count [WITHVALUES]]") },
-    Spec { name: "hscan", arity: -3, flags: READONLY, keys: KEY, run: data(115, fallible!(hscan), Split::Single),
+    Spec { name: "hscan", arity: -3, flags: READONLY | GOES_THROUGH, keys: KEY, run: data(115, fallible!(hscan), Split::Single),
         doc: doc("2.8.0", "O(1) a call, O(N) a whole scan", "Lists the fields of a hash with their values, a few at a time.", "key cursor [MATCH pattern] [COUNT count]") },
     Spec { name: "hexpire", arity: -6, flags: CHANGES, keys: KEY, run: data(116, fallible!(hexpire), Split::Single),
         doc: doc("7.4.0", FIELDS, "Has fields of a hash expire after seconds.", "key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]") },

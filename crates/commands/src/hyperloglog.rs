@@ -117,7 +117,7 @@ fn pfcount(call: &mut Call<'_>) -> Answer {
 /// The registers of all keys together, and whether one of these has the dense form.
 fn union(call: &mut Call<'_>) -> Result<([u8; REGISTERS], bool), CommandError> {
     let (mut registers, mut dense) = ([0; REGISTERS], false);
-    for index in 0..call.args.len() {
+    for (index, _) in call.distinct_keys(0..call.args.len()) {
         let KeyRef { table, hash, name } = call.key_at(index);
         let Some(item) = call.tables.get(table, hash, name) else { continue };
         let sketch = Sketch::read(item.value().string()?)?;

@@ -212,6 +212,10 @@ impl Machine for Redis {
                 // Each byte of the one value is compared with each of the other.
                 "lcs" => (values() / 2).saturating_pow(2),
                 "restore" => dump::reach(op.args),
+                "hscan" | "sscan" | "zscan" => {
+                    let patterns = op.args.iter().skip(2).map(quorate_store::glob::steps_per_byte);
+                    patterns.max().unwrap_or(0).saturating_mul(values())
+                }
                 _ => values(),
             },
             _ => 0,
@@ -415,6 +419,9 @@ pub struct Call<'a> {
     pub reply: Reply<'a>,
 }
 
+/// How often `ZUNION`, `ZINTER`, `ZDIFF`, `XREAD` and their variants accept the same key.
+const KEY_REPEATS_MAX: usize = 16;
+
 impl<'a> Call<'a> {
     /// The item under the operation's first argument.
     #[inline]
@@ -437,6 +444,32 @@ impl<'a> Call<'a> {
     #[inline]
     fn key_at(&self, index: usize) -> KeyRef<'a> {
         KeyRef { table: self.table, hash: self.hash_of(index), name: self.args.get(index) }
+    }
+
+    /// Returns the distinct keys among the arguments at `indices`, in order. Each is given as the index of
+    /// its first occurrence and the number of its occurrences.
+    ///
+    /// A command can name one large value a million times, so it must not read a value once per argument.
+    fn distinct_keys(&self, indices: impl Iterator<Item = usize>) -> Vec<(usize, usize)> {
+        let mut keys = std::collections::BTreeMap::new();
+        indices.for_each(|index| keys.entry(self.args.get(index)).or_insert((index, 0)).1 += 1);
+        let mut keys: Vec<(usize, usize)> = keys.into_values().collect();
+        keys.sort_unstable();
+        keys
+    }
+
+    /// Fails if a key occurs more than [`KEY_REPEATS_MAX`] times among the arguments at `indices`. This is
+    /// for commands that have to read a value again for each occurrence.
+    fn limit_repeats(&self, indices: std::ops::Range<usize>) -> Answer {
+        if indices.len() > KEY_REPEATS_MAX
+            && self.distinct_keys(indices).iter().any(|(_, count)| *count > KEY_REPEATS_MAX)
+        {
+            return Err(format!(
+                "ERR this command accepts the same key at most {KEY_REPEATS_MAX} times"
+            )
+            .into());
+        }
+        Ok(())
     }
 
     /// How long the string under the first argument is, 0 if there is none; nothing if it is of

@@ -114,7 +114,7 @@ pub enum Show {
 /// Which clients a command means: those that every given condition admits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selection {
-    /// Their ids.
+    /// Their ids, sorted.
     pub ids: Option<Vec<u64>>,
     /// The client's end.
     pub address: Option<Vec<u8>>,
@@ -162,7 +162,7 @@ impl Selection {
             wanted.as_ref().is_none_or(|wanted| wanted == have.as_bytes())
         };
         self.of_type.is_none_or(|wanted| wanted == ClientType::of(info))
-            && self.ids.as_ref().is_none_or(|ids| ids.contains(&info.id))
+            && self.ids.as_ref().is_none_or(|ids| ids.binary_search(&info.id).is_ok())
             && is(&self.address, &info.address)
             && is(&self.local_address, &info.local_address)
             && self.user.as_ref().is_none_or(|user| **user == *info.user)

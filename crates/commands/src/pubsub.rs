@@ -115,6 +115,9 @@ pub fn tell<L>(
         AudienceQuery::Channels(_) if argv.len() > 3 => {
             super::wrong_subcommand("pubsub", argv.get(1), reply);
         }
+        AudienceQuery::Channels(_) if argv.get(2).len() > glob::PATTERN_BYTES_MAX => {
+            reply.error(glob::LONG_PATTERN);
+        }
         AudienceQuery::Channels(kind) => {
             let pattern = (argv.len() > 2).then(|| argv.get(2));
             let matches =

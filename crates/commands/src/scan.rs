@@ -60,9 +60,6 @@ const CELLS_AT_ONCE: usize = 64;
 /// Bytes of patterns and keys that a step compares, about: some milliseconds. The last
 /// [`CELLS_AT_ONCE`] cells may make it more.
 const COMPARED_MAX: usize = 4 << 20;
-/// The longest pattern: one key's name is compared with it as a whole, whatever that takes.
-const PATTERN_BYTES_MAX: usize = 1 << 10;
-const LONG_PATTERN: &str = "ERR the pattern is longer than 1024 bytes";
 /// The default `COUNT`.
 const COUNT_USUAL: usize = 10;
 
@@ -145,7 +142,7 @@ fn options<'a>(call: &Call<'a>) -> Result<ScanOptions<'a>, &'static str> {
 }
 
 fn pattern(word: &[u8]) -> Result<&[u8], &'static str> {
-    if word.len() > PATTERN_BYTES_MAX { Err(LONG_PATTERN) } else { Ok(word) }
+    if word.len() > glob::PATTERN_BYTES_MAX { Err(glob::LONG_PATTERN) } else { Ok(word) }
 }
 
 /// Runs one step in one partition. The arguments are the place, the number of keys that the page may

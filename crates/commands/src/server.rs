@@ -124,8 +124,20 @@ fn show_info(facts: &Facts, sections: Argv<'_>, reply: &mut Reply<'_>) {
     reply.verbatim("txt", info::report(facts, sections).as_bytes());
 }
 
+/// The most names or patterns in one `CONFIG GET`.
+const CONFIG_PATTERNS_MAX: usize = 512;
+
 fn config_get(_: &mut Client, facts: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
     let patterns: Vec<&[u8]> = argv.from(2).collect();
+    // Each pattern is compared with each setting.
+    if patterns.len() > CONFIG_PATTERNS_MAX {
+        reply.error(&format!("ERR CONFIG GET takes at most {CONFIG_PATTERNS_MAX} patterns"));
+        return Then::Continue;
+    }
+    if patterns.iter().any(|pattern| pattern.len() > glob::PATTERN_BYTES_MAX) {
+        reply.error(glob::LONG_PATTERN);
+        return Then::Continue;
+    }
     let settings = facts.settings.matching(patterns.into_iter());
     reply.map(settings.len());
     for (name, value) in settings {
@@ -293,6 +305,10 @@ fn command_list(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>
         2 => Filter::All,
         5 if by("module") => Filter::Module,
         5 if by("aclcat") => Filter::Category(argv.get(4)),
+        5 if by("pattern") && argv.get(4).len() > glob::PATTERN_BYTES_MAX => {
+            reply.error(glob::LONG_PATTERN);
+            return Then::Continue;
+        }
         5 if by("pattern") => Filter::Pattern(argv.get(4)),
         _ => {
             reply.error(SYNTAX);

@@ -72,7 +72,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.0.0", ALL, "Lists the members of the first set that the others do not have.", "key [key ...]") },
     Spec { name: "sdiffstore", arity: -3, flags: STORES, keys: KEYS, run: data(215, fallible!(sdiffstore), Split::Gather),
         doc: doc("1.0.0", ALL, "Stores the members of the first set that the others do not have.", "destination key [key ...]") },
-    Spec { name: "sscan", arity: -3, flags: READONLY, keys: KEY, run: data(216, fallible!(sscan), Split::Single),
+    Spec { name: "sscan", arity: -3, flags: READONLY | GOES_THROUGH, keys: KEY, run: data(216, fallible!(sscan), Split::Single),
         doc: doc("2.8.0", "O(1) a call, O(N) a whole scan", "Lists the members of a set a few at a time.", "key cursor [MATCH pattern] [COUNT count]") },
 ];
 
@@ -293,6 +293,37 @@ enum Combination {
     Difference,
 }
 
+/// The members that a difference removes at its end.
+///
+/// Looking up every member of the first set in each of a million small sets would take quadratic time.
+/// The members of such sets are collected here instead.
+pub(super) struct Subtraction {
+    /// The cost of looking up all members of the first set, in lookups of short members.
+    lookup_cost: usize,
+    collected: BTreeSet<Vec<u8>>,
+}
+
+impl Subtraction {
+    pub(super) fn new<'a>(first: impl Iterator<Item = &'a Vec<u8>>) -> Subtraction {
+        let lookup_cost = first.map(|member| 1 + member.len() / 64).sum();
+        Subtraction { lookup_cost, collected: BTreeSet::new() }
+    }
+
+    /// Returns whether collecting a set of `len` members is cheaper than the lookups. Collecting a member
+    /// costs about 8 lookups.
+    pub(super) fn should_collect(&self, len: usize) -> bool {
+        len <= self.lookup_cost / 8
+    }
+
+    pub(super) fn collect(&mut self, member: &[u8]) {
+        self.collected.insert(member.to_vec());
+    }
+
+    pub(super) fn contains(&self, member: &[u8]) -> bool {
+        self.collected.contains(member)
+    }
+}
+
 /// The members of the combination of the sets under the arguments from `first` to `end`, at most so many.
 fn combine(
     call: &mut Call<'_>,
@@ -302,14 +333,14 @@ fn combine(
 ) -> Result<Vec<Vec<u8>>, CommandError> {
     // All are looked at first: one that is no set is an error, whatever the others hold.
     let mut sizes = Vec::with_capacity(end - first);
-    for index in first..end {
+    for (index, _) in call.distinct_keys(first..end) {
         sizes.push((call.tables.set(call.key_at(index))?.len(), index));
     }
     let mut members: Vec<Vec<u8>> = Vec::new();
     match how {
         Combination::Union => {
             let mut united = BTreeSet::new();
-            for index in first..end {
+            for &(_, index) in &sizes {
                 call.tables.set(call.key_at(index))?.for_each(|member| {
                     if !united.contains(&*member) {
                         united.insert(member.to_vec());
@@ -318,21 +349,27 @@ fn combine(
             }
             members.extend(united);
         }
-        Combination::Intersection | Combination::Difference => {
+        Combination::Intersection => {
             // The smallest set decides how long an intersection takes.
-            let start = match how {
-                Combination::Intersection => sizes.iter().min().map_or(first, |(_, index)| *index),
-                _ => first,
-            };
-            if how == Combination::Intersection && sizes.iter().any(|(size, _)| *size == 0) {
-                return Ok(members);
-            }
+            let Some(&(1.., start)) = sizes.iter().min() else { return Ok(members) };
             call.tables.set(call.key_at(start))?.for_each(|member| members.push(member.to_vec()));
-            for index in (first..end).filter(|index| *index != start) {
+            for &(_, index) in sizes.iter().filter(|(_, index)| *index != start) {
                 let set = call.tables.set(call.key_at(index))?;
-                let keeps = how == Combination::Intersection;
-                members.retain(|member| set.contains(member) == keeps);
+                members.retain(|member| set.contains(member));
             }
+        }
+        Combination::Difference => {
+            call.tables.set(call.key_at(first))?.for_each(|member| members.push(member.to_vec()));
+            let mut subtraction = Subtraction::new(members.iter());
+            for (index, _) in call.distinct_keys(first + 1..end) {
+                let set = call.tables.set(call.key_at(index))?;
+                if subtraction.should_collect(set.len()) {
+                    set.for_each(|member| subtraction.collect(&member));
+                } else {
+                    members.retain(|member| !set.contains(member));
+                }
+            }
+            members.retain(|member| !subtraction.contains(member));
         }
     }
     members.truncate(most);
@@ -355,7 +392,7 @@ fn unite_large(
     let Some(greatest) = greatest else { return Ok(None) };
     let SetRef::Large(members) = call.tables.set(call.key_at(greatest))? else { return Ok(None) };
     let mut united = members.clone();
-    for index in (first..end).filter(|index| *index != greatest) {
+    for (index, _) in call.distinct_keys(first..end).into_iter().filter(|key| key.0 != greatest) {
         call.tables.set(call.key_at(index))?.for_each(|member| {
             united.insert(&member);
         });

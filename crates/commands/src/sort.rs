@@ -44,6 +44,9 @@ pub(super) const COMMANDS: &[Spec] = &[
 /// come to any number of them: patterns may be repeated, and what is stored be sorted again.
 const FOUND_BYTES_MAX: usize = 128 << 20;
 
+/// The bytes of each key name that do not count towards [`FOUND_BYTES_MAX`].
+const FREE_NAME_BYTES: usize = 256;
+
 /// What `SORT` is told.
 #[derive(Default)]
 struct SortOptions<'a> {
@@ -308,7 +311,11 @@ fn looked_up<'a>(
     room: &mut usize,
 ) -> Result<Option<Cow<'a, [u8]>>, CommandError> {
     let found = found(call, pattern, element);
-    let bytes = size_of::<Vec<u8>>() + found.as_ref().map_or(0, |found| found.len());
+    // Building a long key name counts too: it is repeated for every element and pattern.
+    let name = if pattern == b"#" { 0 } else { pattern.len() + element.len() };
+    let bytes = size_of::<Vec<u8>>()
+        + found.as_ref().map_or(0, |found| found.len())
+        + name.saturating_sub(FREE_NAME_BYTES);
     match room.checked_sub(bytes) {
         Some(left) => *room = left,
         None => return Err(refusal_text(&Refusal::TooLong).into()),

@@ -106,7 +106,7 @@ pub(super) const COMMANDS: &[Spec] = &[
             "numkeys key [key ...] MIN | MAX [COUNT count]") },
     Spec { name: "zrandmember", arity: -2, flags: LISTS, keys: KEY, run: data(253, fallible!(zrandmember), Split::Single),
         doc: doc("6.2.0", "O(M*log(N)) with N the number of members and M that of those named", "Names members of a sorted set by chance.", "key [count [WITHSCORES]]") },
-    Spec { name: "zscan", arity: -3, flags: READONLY, keys: KEY, run: data(254, fallible!(zscan), Split::Single),
+    Spec { name: "zscan", arity: -3, flags: READONLY | GOES_THROUGH, keys: KEY, run: data(254, fallible!(zscan), Split::Single),
         doc: doc("2.8.0", "O(1) a call, O(N) a whole scan", "Lists the members of a sorted set with their scores, a few at a time.", "key cursor [MATCH pattern] [COUNT count]") },
     Spec { name: "zunion", arity: -3, flags: COMBINES, keys: NO_KEYS, run: reaching(255, fallible!(zunion), Split::Gather, counted::<0>),
         doc: doc("6.2.0", ALL, "Lists the members of several sorted sets.", OPTIONS) },

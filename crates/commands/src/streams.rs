@@ -243,6 +243,10 @@ fn put_id(reply: &mut Reply<'_>, id: EntryId) {
 
 /// Writes an entry: its id, and its fields in one array.
 fn put_entry(reply: &mut Reply<'_>, entry: StreamEntry<'_>) {
+    // An error replaces the reply. `XCLAIM` can name one large entry a million times.
+    if reply.is_cut() {
+        return;
+    }
     reply.array(2);
     put_id(reply, entry.id);
     reply.array(entry.fields.count_left() * 2);

@@ -814,7 +814,7 @@ fn a_step_ends_when_it_has_compared_much() {
     let names: Vec<String> = (0..300).map(name).collect();
     names.iter().for_each(|name| drop(reply_of(&mut cluster, &format!("set {name} x"))));
     let hard = format!("*[{}a]*0*[{}9]", "b".repeat(400), "b".repeat(400));
-    let first = reply_of(&mut cluster, &format!("scan 0 match {hard} count 10000"));
+    let first = reply_of(&mut cluster, &format!("scan 0 match {hard}* count 10000"));
     assert!(!first.starts_with("*2\r\n$1\r\n0\r\n"), "all keys in one step");
     let listed = reply_of(&mut cluster, &format!("keys {hard}"));
     let nines = names.iter().filter(|name| name.ends_with('9'));
@@ -926,4 +926,78 @@ fn few_bytes_do_not_become_any_number() {
         [&[&b"sort"[..], b"bomb", b"by", b"nosort"], &gets[..], &[b"store", b"bomb"]].concat();
     assert_eq!([ask(&sort), ask(&sort), ask(&sort)], [":1000", ":1000000", too_long]);
     assert_eq!(ask(&[b"llen", b"bomb"]), ":1000000");
+}
+
+/// Each of these commands would read 20,000 members, or 1 MiB, for each of 20,000 arguments.
+#[test]
+fn many_source_keys_do_not_multiply_the_work() {
+    const MANY: usize = 20_000;
+    let mut cluster = Cluster::new(1);
+    let mut ask = |line: String| reply_of(&mut cluster, line.trim_end()).trim_end().to_owned();
+    let numbered = |prefix: &str| (0..MANY).map(|n| format!("{prefix}{n} ")).collect::<String>();
+    ask(format!("sadd set {}", numbered("m")));
+    ask(format!("pfadd sketch {}", numbered("m")));
+    ask("sadd one m7".into());
+    ask("setbit bits 8388607 1".into());
+    ask("xadd stream 1 f v".into());
+    let (sets, absent) = ("set ".repeat(MANY), numbered("absent"));
+    assert_eq!(ask(format!("sintercard {MANY} {sets}")), ":20000");
+    assert_eq!(ask(format!("sunionstore to {sets}")), ":20000");
+    assert_eq!(ask(format!("sdiffstore to {sets}")), ":0");
+    assert_eq!(ask(format!("sdiffstore to set one {absent}")), ":19999");
+    assert_eq!(ask(format!("zdiffstore to {} set one {absent}", MANY + 2)), ":19999");
+    assert_eq!(ask(format!("pfcount {}", "sketch ".repeat(MANY))), ask("pfcount sketch".into()));
+    for (operation, sources, ones) in [
+        ("or", "bits ".repeat(MANY), ":1"),
+        ("and", "bits ".repeat(MANY), ":1"),
+        ("xor", "bits ".repeat(MANY), ":0"),
+        ("xor", "bits ".repeat(MANY + 1), ":1"),
+        ("and", format!("bits {absent}"), ":0"),
+    ] {
+        assert_eq!(ask(format!("bitop {operation} to {sources}")), ":1048576");
+        assert_eq!(ask("bitcount to".into()), ones, "{operation}");
+    }
+    let refused = "-ERR this command accepts the same key at most 16 times";
+    assert_eq!(ask(format!("zunionstore to 16 {}", "one ".repeat(16))), ":1");
+    assert_eq!(ask(format!("zunionstore to 17 {}", "one ".repeat(17))), refused);
+    assert_eq!(ask(format!("xread streams {}{}", "stream ".repeat(17), "0 ".repeat(17))), refused);
+}
+
+#[test]
+fn patterns_and_prefixes_are_bounded() {
+    let mut cluster = Cluster::new(1);
+    let mut ask = |line: String| reply_of(&mut cluster, line.trim_end());
+    let long = "*".repeat(1025);
+    for command in ["config get", "command list filterby pattern"] {
+        assert_eq!(
+            ask(format!("{command} {long}")),
+            "-ERR the pattern is longer than 1024 bytes\r\n"
+        );
+    }
+    assert!(ask(format!("config get {}", "* ".repeat(513))).starts_with("-ERR CONFIG GET takes"));
+    ask(format!("rpush list {}", "x ".repeat(200)));
+    let sorted = ask(format!("sort list by *->{}", "f".repeat(1 << 20)));
+    assert_eq!(sorted, "-ERR the request or its reply is too long\r\n");
+
+    let prefixes = (0..1025).flat_map(|n| ["prefix".to_owned(), format!("{n}:")]);
+    let words = ["client", "tracking", "on", "bcast"].map(String::from).into_iter().chain(prefixes);
+    let words: ArgvBuf = words.collect::<Vec<_>>().iter().collect();
+    let error = super::tracking::read_mode(&cluster.client, words.argv()).unwrap_err();
+    assert!(error.contains("at most 1024 prefixes"), "{error}");
+}
+
+/// The cost makes a Bucket serve other clients between the searches of one pipeline.
+#[test]
+fn searching_scan_of_a_collection_reports_its_cost() {
+    let cost = |name: &str, pattern: &str| {
+        let code = spec::lookup(name.as_bytes()).unwrap().data().unwrap().code;
+        let mut batch = Batch::new();
+        let args = ["key", "0", "match", pattern].map(str::as_bytes);
+        batch.push(OpHead::without_keys(code, PartitionId(0)), args);
+        Redis::effort(&batch.op(0), &mut || 1000)
+    };
+    for name in ["hscan", "sscan", "zscan"] {
+        let patterns = ["a*", "*a*", &format!("*{}*", "?".repeat(1000))];
+        assert_eq!(patterns.map(|pattern| cost(name, pattern)), [0, 1000, 16_000]);
+    }
 }

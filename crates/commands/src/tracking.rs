@@ -13,6 +13,10 @@ use quorate_batch::{OpCode, OpHead};
 use quorate_pubsub::TrackingMode;
 use quorate_store::number::parse_int;
 
+/// Bounds on the prefixes of one client. Each prefix is compared with all others, and with every changed key.
+const PREFIXES_MAX: usize = 1024;
+const PREFIX_BYTES_MAX: usize = 128 << 10;
+
 /// Reads how a client wants to hear of its copies of keys from now on.
 ///
 /// # Errors
@@ -41,6 +45,7 @@ pub fn read_mode(client: &Client, argv: Argv<'_>) -> Result<TrackingMode, String
         at += 1;
     }
     let known = &client.tracking;
+    let all_prefixes = || known.prefixes.iter().chain(&mode.prefixes);
     match () {
         () if !mode.is_on && !is(2, "off") => Err(SYNTAX.into()),
         () if !mode.is_on => Ok(TrackingMode::default()),
@@ -63,6 +68,13 @@ pub fn read_mode(client: &Client, argv: Argv<'_>) -> Result<TrackingMode, String
              then re-enabling it with a different mode."
                 .into(),
         ),
+        () if all_prefixes().count() > PREFIXES_MAX
+            || all_prefixes().map(|prefix| prefix.len()).sum::<usize>() > PREFIX_BYTES_MAX =>
+        {
+            Err(format!(
+                "ERR a client can track at most {PREFIXES_MAX} prefixes, of {PREFIX_BYTES_MAX} bytes in total"
+            ))
+        }
         () => {
             check_prefixes(&known.prefixes, &mode.prefixes)?;
             if mode.is_broadcast && mode.prefixes.is_empty() {

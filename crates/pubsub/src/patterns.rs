@@ -6,7 +6,6 @@
 
 use super::exchange::{Audience, NameHasher};
 use hashbrown::HashMap;
-use memchr::memmem;
 use quorate_store::glob;
 use std::collections::BTreeMap;
 
@@ -46,20 +45,6 @@ pub(crate) fn pattern_cost(pattern: &[u8]) -> usize {
         true => super::TOPIC_BYTES * pattern.len(),
         false => super::TOPIC_BYTES + pattern.len(),
     }
-}
-
-/// Whether a name matches a pattern: as [`glob::matches`], in less time.
-fn matches(pattern: &[u8], name: &[u8]) -> bool {
-    if has_late_classes(pattern) || pattern.first() != Some(&b'*') {
-        return glob::matches(pattern, name, false);
-    }
-    let last = pattern.iter().rposition(|byte| *byte == b'*').unwrap_or_default();
-    let Some(mut rest) = name.strip_suffix(&pattern[last + 1..]) else { return false };
-    for text in pattern[..last].split(|byte| *byte == b'*') {
-        let Some(place) = memmem::find(rest, text) else { return false };
-        rest = &rest[place + text.len()..];
-    }
-    true
 }
 
 impl<L> Patterns<L> {
@@ -153,7 +138,7 @@ impl<L> Patterns<L> {
         for &length in self.lengths.keys().take_while(|length| **length <= channel.len()) {
             let Some(group) = self.groups.get(&channel[..length]) else { continue };
             for (pattern, audience) in group {
-                if matches(&pattern[length..], &channel[length..]) {
+                if glob::matches(&pattern[length..], &channel[length..], false) {
                     visit(pattern, audience);
                 }
             }
@@ -197,29 +182,5 @@ mod tests {
         }
         assert_eq!((patterns.len(), patterns.cost()), (0, 0));
         assert!(patterns.groups.is_empty() && patterns.lengths.is_empty());
-    }
-
-    /// All patterns and names of a few letters.
-    #[test]
-    fn text_behind_stars_is_found_as_redis_finds_it() {
-        fn words(letters: &[u8], most: u32) -> Vec<Vec<u8>> {
-            let mut words = vec![Vec::new()];
-            let mut last = words.clone();
-            for _ in 0..most {
-                let longer = |word: &Vec<u8>| -> Vec<Vec<u8>> {
-                    letters.iter().map(|letter| [&word[..], &[*letter]].concat()).collect()
-                };
-                last = last.iter().flat_map(longer).collect();
-                words.extend(last.iter().cloned());
-            }
-            words
-        }
-        let names = words(b"ab", 6);
-        for pattern in words(b"ab*?", 5) {
-            for name in &names {
-                let expected = glob::matches(&pattern, name, false);
-                assert_eq!(matches(&pattern, name), expected, "{pattern:?} {name:?}");
-            }
-        }
     }
 }

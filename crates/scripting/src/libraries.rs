@@ -186,6 +186,9 @@ impl Libraries {
                 return reply.error_bytes(&[b"ERR Unknown argument ", word].concat());
             }
         }
+        if pattern.is_some_and(|pattern| pattern.len() > glob::PATTERN_BYTES_MAX) {
+            return reply.error(glob::LONG_PATTERN);
+        }
         let is_named =
             |one: &&Library| pattern.is_none_or(|pattern| glob::matches(pattern, one.name(), true));
         let listed: Vec<&Library> = self.libraries.values().filter(is_named).collect();

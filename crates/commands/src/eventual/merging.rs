@@ -66,15 +66,13 @@ pub(super) fn run(
     let (now, hasher) = (call.now, call.tables.hasher());
     copy.desk.begin(now, Access::Write);
     let mut before: Vec<(KeyRef<'_>, Record, Option<Lasting>)> = Vec::new();
-    for &at in keys {
+    for (at, _) in call.distinct_keys(keys.iter().copied()) {
         let name = call.args.get(at);
         let key = KeyRef { table: call.table, hash: hasher.hash(name), name };
-        if !before.iter().any(|(other, ..)| other.name == name) {
-            let record = held(call, key);
-            let value = record.merged(now);
-            lay_out(&mut copy.desk, key, value.as_ref());
-            before.push((key, record, value));
-        }
+        let record = held(call, key);
+        let value = record.merged(now);
+        lay_out(&mut copy.desk, key, value.as_ref());
+        before.push((key, record, value));
     }
     let Call { args, table, hash, partition, .. } = *call;
     let mut answer = Vec::new();

@@ -8,6 +8,7 @@ use quorate_batch::machine::Answered;
 use quorate_batch::{Args, OpCode};
 use quorate_store::list::ListEnd;
 use quorate_store::number::parse_int;
+use std::collections::BTreeMap;
 
 const LLEN: OpCode = OpCode(150);
 const LPUSH: OpCode = OpCode(151);
@@ -89,8 +90,9 @@ fn pop_first<const AT: usize>(
     let Ok(MultiPop { end, .. }) = MultiPop::parse(args, AT) else {
         return reply.error(DAMAGED);
     };
+    let places = places_by_key(answers);
     for key in counted_keys(args, AT).map(|at| args.get(at)) {
-        let Some(place) = place_of(answers, key) else { return reply.error(DAMAGED) };
+        let Some(&place) = places.get(key) else { return reply.error(DAMAGED) };
         let told = answers[place].reply;
         if told.starts_with(b"-") {
             return reply.raw(told);
@@ -125,8 +127,9 @@ fn take_one(
     reply: &mut Reply<'_>,
     follows: &mut Follows<'_>,
 ) {
+    let places = places_by_key(answers);
     for key in args.iter().take(args.len().saturating_sub(1)) {
-        let Some(place) = place_of(answers, key) else { return reply.error(DAMAGED) };
+        let Some(&place) = places.get(key) else { return reply.error(DAMAGED) };
         let told = answers[place].reply;
         if told.starts_with(b"-") {
             return reply.raw(told);
@@ -152,9 +155,13 @@ fn pops(end: ListEnd) -> OpCode {
     if end == ListEnd::Front { LPOP } else { RPOP }
 }
 
-/// Which of the questions was asked about a key.
-pub(crate) fn place_of(answers: &[Answered<'_>], key: &[u8]) -> Option<usize> {
-    answers.iter().position(|answer| answer.op.args.get(0) == key)
+/// Maps each key to the index of the first answer about it.
+pub(crate) fn places_by_key<'a>(answers: &[Answered<'a>]) -> BTreeMap<&'a [u8], usize> {
+    let mut places = BTreeMap::new();
+    for (place, answer) in answers.iter().enumerate() {
+        places.entry(answer.op.args.get(0)).or_insert(place);
+    }
+    places
 }
 
 fn move_one(
@@ -164,7 +171,8 @@ fn move_one(
     reply: &mut Reply<'_>,
     follows: &mut Follows<'_>,
 ) {
-    let (Some(taken), Some(put)) = (place_of(answers, from), place_of(answers, to)) else {
+    let places = places_by_key(answers);
+    let (Some(&taken), Some(&put)) = (places.get(from), places.get(to)) else {
         return reply.error(DAMAGED);
     };
     let (told, length) = (answers[taken].reply, answers[put].reply);

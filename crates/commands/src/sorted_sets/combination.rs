@@ -1,6 +1,7 @@
 //! Unions, intersections and differences of sorted sets. Sets take part in them with a score of 1.
 
 use super::answer_members;
+use crate::sets::Subtraction;
 use crate::{Answer, Call, CommandError, NOT_AN_INTEGER, SYNTAX, double};
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
@@ -132,6 +133,7 @@ impl Combining {
             usize::try_from(number).ok().filter(|number| *number < args.len().saturating_sub(at));
         let first = at + 1;
         let end = first + number.ok_or(SYNTAX)?;
+        call.limit_repeats(first..end)?;
         let mut parts = Vec::with_capacity(end - first);
         for index in first..end {
             parts.push(Operand { index, len: ScoredSource::of(call, index)?.len(), weight: 1.0 });
@@ -216,11 +218,16 @@ impl Combining {
         ScoredSource::of(call, first.index)?.for_each(|member, score| {
             members.push((member.to_vec(), not_nan(first.weight * score)));
         });
+        let mut subtraction = Subtraction::new(members.iter().map(|(member, _)| member));
         for part in others {
             if members.is_empty() {
                 break;
             }
             let source = ScoredSource::of(call, part.index)?;
+            if self.how == Joining::Difference && subtraction.should_collect(part.len) {
+                source.for_each(|member, _| subtraction.collect(member));
+                continue;
+            }
             members.retain_mut(|(member, score)| match (source.score(member), self.how) {
                 (Some(other), Joining::Intersection) => {
                     self.aggregate.add(score, part.weight * other);
@@ -229,6 +236,7 @@ impl Combining {
                 (found, how) => found.is_none() && how == Joining::Difference,
             });
         }
+        members.retain(|(member, _)| !subtraction.contains(member));
         Ok(members)
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{PopOptions, ScoreEnd};
 use crate::double;
-use crate::lists::steps::{element, place_of};
+use crate::lists::steps::{element, places_by_key};
 use crate::plan::DAMAGED;
 use crate::spec::{CommandGroup, DENYOOM, Doc, KEY, Spec, Split, Steps, WRITE, counted_keys, data};
 use crate::{Answer, Call, fallible};
@@ -50,8 +50,9 @@ pub(super) const POP_FIRST: Steps = Steps {
         let Ok(PopOptions { end, .. }) = PopOptions::read(args, 0) else {
             return reply.error(DAMAGED);
         };
+        let places = places_by_key(answers);
         for key in counted_keys(args, 0).map(|at| args.get(at)) {
-            let Some(place) = place_of(answers, key) else { return reply.error(DAMAGED) };
+            let Some(&place) = places.get(key) else { return reply.error(DAMAGED) };
             let told = answers[place].reply;
             if told.starts_with(b"-") {
                 return reply.raw(told);

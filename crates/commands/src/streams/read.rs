@@ -167,6 +167,7 @@ enum ReadFrom {
 pub(super) fn xread(call: &mut Call<'_>) -> Answer {
     let asked = StreamsAsked::read(call.args, false)?;
     check_timeout(call.now, &asked)?;
+    call.limit_repeats(asked.first..asked.first + asked.keys)?;
     let mut streams = Vec::with_capacity(asked.keys);
     for key in keys(call, &asked) {
         let word = call.args.get(asked.first + asked.keys + streams.len());
@@ -233,6 +234,7 @@ fn end(call: &mut Call<'_>, begun: usize, served: usize) {
 pub(super) fn xreadgroup(call: &mut Call<'_>) -> Answer {
     let asked = StreamsAsked::read(call.args, true)?;
     check_timeout(call.now, &asked)?;
+    call.limit_repeats(asked.first..asked.first + asked.keys)?;
     let Some((group, consumer)) = asked.group else { return Err(SYNTAX.into()) };
     let mut streams = Vec::with_capacity(asked.keys);
     for key in keys(call, &asked) {
