@@ -514,7 +514,9 @@ fn root() -> &'static Path {
 }
 
 fn product_sources() -> Vec<Source> {
-    ["src", "crates"].into_iter().flat_map(|directory| read_files(directory, ".rs")).collect()
+    let sources = ["src", "crates"].into_iter().flat_map(|directory| read_files(directory, ".rs"));
+    // Build scripts are not part of the binary.
+    sources.filter(|source| source.path.contains("src/")).collect()
 }
 
 /// Returns the files below a directory whose path ends with `suffix`, sorted. There must be one.

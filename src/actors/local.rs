@@ -93,6 +93,8 @@ pub struct Setup {
     pub catalog: PartitionId,
     /// What scripts may take.
     pub scripts: ScriptLimits,
+    /// The random key of Lua's hash.
+    pub lua_seed: u64,
     /// Where long ones run.
     pub runner: RunnerLink,
     /// The users that the node starts with.

@@ -157,7 +157,7 @@ fn function_or_message(lua: &mut Stack<'_>, compiled: Fallible) -> Fallible<i32>
     Ok(2)
 }
 
-/// Lua's own overflows when it counts the range (CVE-2025-46817).
+/// Replaces Lua's `unpack` with one that counts its work.
 fn unpack(lua: &mut Stack<'_>) -> Fallible<i32> {
     lua.need(1, LuaType::Table)?;
     let first = lua.integer_or(2, 1)? as i32;

@@ -32,6 +32,7 @@ const NO_MEMORY: &[u8] = b"not enough memory";
 #[derive(Debug)]
 pub struct Interpreter {
     memory_max: usize,
+    hash_seed: u64,
     runtime: Option<LuaRuntime>,
 }
 
@@ -61,8 +62,10 @@ struct CompiledChunk {
 
 impl Interpreter {
     /// An interpreter whose runs may each use `memory_max` bytes, but at most 1 GiB.
-    pub fn new(memory_max: usize) -> Interpreter {
-        Interpreter { memory_max, runtime: None }
+    ///
+    /// `hash_seed` must be unpredictable for clients. It determines the order of large tables.
+    pub fn new(memory_max: usize, hash_seed: u64) -> Interpreter {
+        Interpreter { memory_max, hash_seed, runtime: None }
     }
 
     /// Compiles a script, unless that `is_late`. An error is the line of a reply, without `-` and CRLF.
@@ -85,7 +88,8 @@ impl Interpreter {
     ) -> Result<LibraryInfo, Vec<u8>> {
         let (name, body) = shebang::of_library(source).map_err(|why| error_line(&why))?;
         // In a new state the count of work does not depend on what ran before.
-        let functions = LuaRuntime::new().list_functions(sha, body, self.memory_max, is_late)?;
+        let functions =
+            LuaRuntime::new(self.hash_seed).list_functions(sha, body, self.memory_max, is_late)?;
         if functions.is_empty() {
             return Err(b"ERR No functions registered".into());
         }
@@ -149,7 +153,7 @@ impl Interpreter {
         is_library: bool,
         is_late: &dyn Fn() -> bool,
     ) -> Result<(), Vec<u8>> {
-        let runtime = self.runtime.get_or_insert_with(LuaRuntime::new);
+        let runtime = self.runtime.get_or_insert_with(|| LuaRuntime::new(self.hash_seed));
         let loaded = runtime.load(sha, body, is_library, self.memory_max, is_late);
         self.clean_up();
         loaded.map(|_| ())
@@ -170,8 +174,8 @@ impl Interpreter {
 }
 
 impl LuaRuntime {
-    fn new() -> LuaRuntime {
-        let mut state = LuaState::new();
+    fn new(hash_seed: u64) -> LuaRuntime {
+        let mut state = LuaState::new(hash_seed);
         let built = state.enter(None, usize::MAX, sandbox::build);
         assert!(built.is_ok(), "without a host and a limit, nothing interrupts the building");
         LuaRuntime {

@@ -9,7 +9,8 @@
 //!   So a run that is repeated with the same replies and the same seed does the same again.
 //! * **No script brings the process down.** There is no bytecode, and every recursion is bounded.
 //!
-//! All unsafe code is in `stack.rs`. The libraries are safe code on top of it.
+//! All unsafe code is in `stack.rs`. The libraries are safe code on top of it. `build.rs` patches
+//! and compiles the C interpreter.
 
 mod arguments;
 mod base;

@@ -19,12 +19,15 @@
 
 use std::alloc::{self, Layout};
 use std::cell::Cell;
-use std::ffi::{CStr, c_char, c_int, c_void};
+use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
+use std::hash::Hasher;
 use std::ptr::{self, NonNull};
 use std::rc::Rc;
 use std::{mem, slice};
 
-use mlua::ffi::{self, lua_State};
+use foldhash::SharedSeed;
+use foldhash::quality::FoldHasher;
+use mlua_sys::{self as ffi, lua_State};
 
 use super::budget::Budget;
 use super::settings::RunSettings;
@@ -89,8 +92,10 @@ pub(super) struct LuaState {
 }
 
 /// What the allocator, the hook and the libraries share.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Ambient {
+    /// The key of [`quorate_lua_hash`].
+    hash_key: (u64, SharedSeed),
     budget: Budget,
     settings: RunSettings,
     host: Cell<Option<NonNull<dyn Host>>>,
@@ -110,8 +115,16 @@ pub(super) struct Stack<'a> {
 }
 
 impl LuaState {
-    pub(crate) fn new() -> LuaState {
-        let ambient = Rc::new(Ambient::default());
+    pub(crate) fn new(hash_seed: u64) -> LuaState {
+        let ambient = Rc::new(Ambient {
+            hash_key: (hash_seed, SharedSeed::from_u64(hash_seed)),
+            budget: Budget::default(),
+            settings: RunSettings::default(),
+            host: Cell::default(),
+            running: Cell::default(),
+            may_jump: Cell::default(),
+            entered_at: Cell::default(),
+        });
         // SAFETY: `ambient` outlives the state. No allocation fails, so the state is not null.
         let main = unsafe { ffi::lua_newstate(allocate, Rc::as_ptr(&ambient).cast_mut().cast()) };
         LuaState { main, ambient }
@@ -578,9 +591,8 @@ impl Stack<'_> {
 
     /// Compiles text and pushes the function.
     pub(crate) fn compile(&mut self, source: &[u8], name: &[u8]) -> Fallible {
-        // The parser does not protect the name from the collector (CVE-2025-49844), so we do.
         self.push_bytes(before_nul(name))?;
-        let mut feed = SourceFeed { ambient: self.ambient, begun: false, rest: source };
+        let mut feed = SourceFeed { ambient: self.ambient, rest: source };
         // SAFETY: a Lua string ends with a zero, `feed` outlives the call, and every jump ends
         // inside `lua_load`.
         let status = unsafe {
@@ -687,7 +699,6 @@ unsafe extern "C-unwind" fn index(state: *mut lua_State) -> c_int {
 /// The source that the parser has yet to read.
 struct SourceFeed<'a> {
     ambient: &'a Ambient,
-    begun: bool,
     rest: &'a [u8],
 }
 
@@ -699,14 +710,29 @@ unsafe extern "C-unwind" fn read_source(
     // SAFETY: `compile` passes its feed, and Lua a place for the size.
     let (feed, size) = unsafe { (&mut *feed.cast::<SourceFeed<'_>>(), &mut *size) };
     let mut piece: &[u8] = &[];
-    if !mem::replace(&mut feed.begun, true) {
-        // Lua knows bytecode by its first byte. After a space everything is text.
-        piece = b" ";
-    } else if feed.ambient.poll().is_ok() {
+    if feed.ambient.poll().is_ok() {
         (piece, feed.rest) = feed.rest.split_at(feed.rest.len().min(SOURCE_PIECE_BYTES));
     }
     *size = piece.len();
     piece.as_ptr().cast()
+}
+
+/// Hashes a string or a number for the patched interpreter (see `build.rs`).
+///
+/// # Safety
+/// `ambient` is the allocator's argument, and `bytes` points to `length` readable bytes.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn quorate_lua_hash(
+    ambient: *mut c_void,
+    bytes: *const c_void,
+    length: usize,
+) -> c_uint {
+    // SAFETY: see above. Lua never passes a null pointer, even for an empty string.
+    let (ambient, bytes) =
+        unsafe { (&*ambient.cast::<Ambient>(), slice::from_raw_parts(bytes.cast(), length)) };
+    let mut hasher = FoldHasher::with_seed(ambient.hash_key.0, &ambient.hash_key.1);
+    hasher.write(bytes);
+    hasher.finish() as c_uint
 }
 
 unsafe extern "C" fn allocate(

@@ -4,6 +4,7 @@
 use super::*;
 
 const MEMORY_MAX: usize = 8 << 20;
+const HASH_SEED: u64 = 1;
 
 /// `reply x` answers with the RESP in `x`, and any other command stops the run.
 struct FakeHost {
@@ -51,7 +52,7 @@ fn run(lua: &mut Interpreter, source: &str, polls: usize) -> Result<String, Inte
 }
 
 fn eval(source: &str) -> Result<String, Interrupted> {
-    run(&mut Interpreter::new(MEMORY_MAX), source, usize::MAX)
+    run(&mut Interpreter::new(MEMORY_MAX, HASH_SEED), source, usize::MAX)
 }
 
 /// The ways in which a script might catch the end of `f`.
@@ -79,7 +80,7 @@ fn a_digest_is_read_in_any_case() {
 #[test]
 fn a_shebang_declares_flags() {
     let load = |source: &[u8]| {
-        Interpreter::new(MEMORY_MAX).load_script(Sha::of(source), source, &|| false)
+        Interpreter::new(MEMORY_MAX, HASH_SEED).load_script(Sha::of(source), source, &|| false)
     };
     assert_eq!(load(b"return 1"), Ok(ScriptFlags::default()));
     assert_eq!(load(b"#!lua\n"), Ok(ScriptFlags::DECLARED));
@@ -101,7 +102,7 @@ fn every_reply_passes_through_a_script() {
 
 #[test]
 fn the_end_of_a_run_cannot_be_caught() {
-    let mut lua = Interpreter::new(1 << 18);
+    let mut lua = Interpreter::new(1 << 18, HASH_SEED);
     for (body, polls, end) in [
         ("redis.pcall('elsewhere')", usize::MAX, Interrupted::Stopped),
         ("while true do end", 10, Interrupted::Stopped),
@@ -133,7 +134,7 @@ fn long_work_polls() {
         "(function() while 1 do coroutine.wrap(function() end)() end end)()",
     ] {
         let script = format!("local t = {{{sparse}}} return {source}");
-        let result = run(&mut Interpreter::new(MEMORY_MAX), &script, 150);
+        let result = run(&mut Interpreter::new(MEMORY_MAX, HASH_SEED), &script, 150);
         assert_eq!(result, Err(Interrupted::Stopped), "{source}");
     }
 }
@@ -164,7 +165,7 @@ fn buffers_count_as_memory() {
 
 #[test]
 fn garbage_is_collected_before_the_limit() {
-    let mut lua = Interpreter::new(MEMORY_MAX);
+    let mut lua = Interpreter::new(MEMORY_MAX, HASH_SEED);
     let source = "collectgarbage('stop') for i = 1, 50 do local s = ('x'):rep(1e6) .. i end";
     assert!(run(&mut lua, source, usize::MAX).is_ok());
     assert!(lua.used_memory() < 5 << 20);
@@ -225,7 +226,7 @@ fn a_repeated_run_does_the_same() {
             type(redis.call('reply', '$-1\\r\\n')), collectgarbage('setpause', 1)}
         math.randomseed(1) cjson.encode_number_precision(1) redis.setresp(3) KEYS[2] = 1
         return seen";
-    let mut lua = Interpreter::new(MEMORY_MAX);
+    let mut lua = Interpreter::new(MEMORY_MAX, HASH_SEED);
     for _ in 0..3 {
         assert_eq!(run(&mut lua, source, 100).unwrap(), eval(source).unwrap());
     }
@@ -238,7 +239,7 @@ fn a_library_keeps_nothing_between_calls() {
         local n = 0
         redis.register_function{function_name = 'F', flags = {'no-writes'}, description = 'd',
             callback = function(k, a) n = n + 1 return k[1] .. a[1] .. tostring(n) end}";
-    let mut lua = Interpreter::new(MEMORY_MAX);
+    let mut lua = Interpreter::new(MEMORY_MAX, HASH_SEED);
     let library =
         lua.load_library(Sha::of(source.as_bytes()), source.as_bytes(), &|| false).unwrap();
     let flags = ScriptFlags(ScriptFlags::DECLARED.0 | ScriptFlags::NO_WRITES.0);
@@ -255,7 +256,8 @@ fn a_library_keeps_nothing_between_calls() {
 
 #[test]
 fn a_long_text_is_compiled_only_while_there_is_time() {
-    let (mut lua, source) = (Interpreter::new(MEMORY_MAX), "do end ".repeat(10_000).into_bytes());
+    let (mut lua, source) =
+        (Interpreter::new(MEMORY_MAX, HASH_SEED), "do end ".repeat(10_000).into_bytes());
     assert!(
         lua.load_script(Sha::of(&source), &source, &|| true).unwrap_err().ends_with(b"timeout")
     );
@@ -264,7 +266,7 @@ fn a_long_text_is_compiled_only_while_there_is_time() {
 
 #[test]
 fn the_cache_is_bounded_and_takes_nothing_from_a_run() {
-    let mut lua = Interpreter::new(1 << 18);
+    let mut lua = Interpreter::new(1 << 18, HASH_SEED);
     for number in 0..5000 {
         assert_eq!(run(&mut lua, &format!("return {number}"), 9999), Ok(format!(":{number}\r\n")));
     }
@@ -285,4 +287,90 @@ fn library_functions_take_any_arguments() {
             end
         end";
     assert_eq!(eval(source).unwrap(), "_\r\n");
+}
+
+/// Returns the iteration order of a table with `count` keys. `key` is an expression in `i`.
+fn table_order(key: &str, count: usize, hash_seed: u64) -> String {
+    let source = format!(
+        "local t, order = {{}}, {{}}
+         for i = 1, {count} do t[{key}] = i end
+         for key, i in pairs(t) do assert(t[key] == i) order[#order + 1] = i end
+         assert(#order == {count})
+         return table.concat(order, ' ')"
+    );
+    let order = run(&mut Interpreter::new(MEMORY_MAX, hash_seed), &source, usize::MAX).unwrap();
+    assert!(order.starts_with('$'), "{order}");
+    order
+}
+
+/// All keys of each kind have the same hash in unpatched Lua.
+const COLLIDING_KEYS: [&str; 2] = [
+    "('x'):rep(125) .. ('%04d'):format(i) .. 'x'",
+    "(struct.unpack('<d', struct.pack('<I4I4', 9999 - i, 2^30 + i)))",
+];
+
+#[test]
+fn large_tables_use_the_keyed_hash() {
+    for key in COLLIDING_KEYS {
+        assert_ne!(table_order(key, 2000, 1), table_order(key, 2000, 2), "{key}");
+        assert_eq!(table_order(key, 2000, 1), table_order(key, 2000, 1), "{key}");
+    }
+}
+
+/// Applications compare the output of `cjson.encode` from different nodes.
+#[test]
+fn small_tables_have_the_same_order_under_every_seed() {
+    for key in COLLIDING_KEYS.into_iter().chain(["'field' .. i", "i + 0.5"]) {
+        assert_eq!(table_order(key, 256, 1), table_order(key, 256, 2), "{key}");
+    }
+}
+
+#[test]
+fn strings_compare_by_their_bytes() {
+    let source = r"
+        local sorted = {'', '\0', '\0\0', '\0a', 'a', 'a\0', 'a\0b', 'ab', '\128', '\255'}
+        for i, a in ipairs(sorted) do
+            for j, b in ipairs(sorted) do assert((a < b) == (i < j) and (a <= b) == (i <= j)) end
+        end";
+    assert_eq!(eval(source).unwrap(), "_\r\n");
+}
+
+/// Runs a script with Lua's own libraries, so that no wrapper hides a fault of the C code.
+fn eval_without_sandbox(source: &str) -> String {
+    stack::LuaState::new(HASH_SEED).enter(None, usize::MAX, |lua| {
+        lua.open_libraries().unwrap();
+        let _ = lua.compile(source.as_bytes(), b"=test").and_then(|()| lua.call(0, 1));
+        String::from_utf8_lossy(lua.bytes(-1).unwrap_or_default()).into_owned()
+    })
+}
+
+/// CVE-2025-49844. The reader's second call frees an unprotected name and reuses its memory.
+#[test]
+fn chunk_name_survives_a_collection_during_parsing() {
+    let source = "
+        local calls, kept = 0, {}
+        return select(2, load(function()
+            calls = calls + 1
+            if calls ~= 2 then return end
+            collectgarbage()
+            for i = 1, 1000 do kept[i] = '=' .. 100000 + i end
+            return '+'
+        end))";
+    assert_eq!(eval_without_sandbox(source), "(load):1: unexpected symbol near '+'");
+}
+
+/// CVE-2025-46817, CVE-2025-46819, and bytecode.
+#[test]
+fn interpreter_rejects_overflows_and_bytecode() {
+    for (source, error) in [
+        ("unpack({1, 2, 3}, -2^31, 2^31 - 1)", "too many results"),
+        ("unpack({1, 2, 3}, -2, 2^31 - 1)", "too many results"),
+        ("unpack({1, 2, 3}, 0, 2^31 - 1)", "too many results"),
+        ("return tostring(unpack({1, 2, 3}, -2^31, -2^31))", "nil"),
+        ("assert(loadstring('return [' .. ('='):rep(2^20 + 1) .. '[', 'n'))", "delimiter too long"),
+        ("assert(loadstring(string.dump(function() end), 'n'))", "unexpected symbol"),
+    ] {
+        let result = eval_without_sandbox(source);
+        assert!(result.contains(error), "{source}: {result}");
+    }
 }

@@ -104,8 +104,11 @@ pub struct Evaluator {
 
 impl Evaluator {
     /// One for a cluster whose keys lie so. Lua begins with the first script.
-    pub fn new(atlas: Atlas, hasher: KeyHasher, limits: ScriptLimits) -> Evaluator {
-        let interpreter = Interpreter::new(limits.memory);
+    ///
+    /// `lua_seed` keys Lua's hash. It must be random, and the same for all threads of a node, so that a
+    /// repeated run iterates over tables in the same order.
+    pub fn new(atlas: Atlas, hasher: KeyHasher, limits: ScriptLimits, lua_seed: u64) -> Evaluator {
+        let interpreter = Interpreter::new(limits.memory, lua_seed);
         let workspace = Workspace::new(hasher, limits.written);
         let (words, callers) = Default::default();
         Evaluator { interpreter, workspace, atlas, hasher, limits, words, callers }

@@ -54,6 +54,7 @@ impl Scripts {
                 setup.atlas.clone(),
                 setup.hasher,
                 setup.scripts,
+                setup.lua_seed,
             )),
             cache: RefCell::default(),
             renewal: Cell::default(),

@@ -17,7 +17,7 @@ use crate::actors::runner::{Runner, RunnerLink};
 use crate::actors::users::{self, UserStore};
 use crate::actors::watchdog;
 use crate::metrics::LogCounts;
-use crate::net::credentials::LatestCredentials;
+use crate::net::credentials::{LatestCredentials, random};
 use actix::{Actor, Addr, Context};
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{Incarnation, LastSeen, NodeId, PartitionId, TABLES};
@@ -105,7 +105,9 @@ pub async fn start(
     };
     let (doors, mut past) = open_doors_and_disk(&config, &own, birth).await?;
     let users = UserStore::open(config.clone(), id, declared, birth.clock, arbiters.for_files())?;
-    let setup = setup(&config, birth, &arbiters, &users, credentials.clone());
+    let lua_seed = random().map_err(|error| Error::Io("seeding Lua's hash".into(), error))?;
+    let lua_seed = u64::from_le_bytes(lua_seed);
+    let setup = setup(&config, birth, &arbiters, lua_seed, &users, credentials.clone());
     let plan = Plan { setup, config, own, id, arbiters, birth, busy: watch::Sender::default() };
 
     let topology = Arc::new(Topology::new(past.placement.clone()));
@@ -216,6 +218,7 @@ fn setup(
     config: &Config,
     birth: Birth,
     arbiters: &Arbiters,
+    lua_seed: u64,
     users: &UserStore,
     credentials: LatestCredentials,
 ) -> Setup {
@@ -225,8 +228,9 @@ fn setup(
     let Limits { script_memory: memory, transaction: written, key, value, .. } = config.limits;
     let scripts = ScriptLimits { memory, written, key, value };
     let ((tell, running), places) = (watch::channel(None), atlas.clone());
-    let runner =
-        move |_: &mut Context<Runner>| Runner::new(Evaluator::new(places, hasher, scripts), tell);
+    let runner = move |_: &mut Context<Runner>| {
+        Runner::new(Evaluator::new(places, hasher, scripts, lua_seed), tell)
+    };
     let address = match arbiters {
         Arbiters::On { runner: on, .. } => Runner::start_in_arbiter(on, runner),
         Arbiters::Here => Runner::create(runner),
@@ -238,6 +242,7 @@ fn setup(
         logged: partitions.map(|id| is_logged(config.class_of(id).durability)).collect(),
         catalog: config.catalog(),
         scripts,
+        lua_seed,
         runner: RunnerLink { address, running },
         users: users.users(),
         credentials,
