@@ -39,7 +39,7 @@ use self::tracking::Trackers;
 use crate::actors::book::Book;
 use crate::actors::bucket::Bucket;
 use crate::actors::metrics::Metrics;
-use crate::actors::runner::RunnerLink;
+use crate::actors::runner::RunnerPool;
 use crate::actors::submission::SubmissionQueue;
 use crate::actors::users;
 use crate::metrics::Counters;
@@ -96,7 +96,7 @@ pub struct Setup {
     /// The random key of Lua's hash.
     pub lua_seed: u64,
     /// Where long ones run.
-    pub runner: RunnerLink,
+    pub runners: RunnerPool,
     /// The users that the node starts with.
     pub users: Arc<Users>,
     /// Its certificates and secrets.

@@ -37,7 +37,7 @@ pub const STRANGERS_MAX: usize = 16;
 pub enum Arbiters {
     /// All on the current arbiter.
     Here,
-    /// A Bucket on each of these; Log, Archive and Runner on one of their own; everything else on the
+    /// A Bucket on each of these; Log and Archive on one of their own; everything else on the
     /// current one, which is the first of the Buckets'.
     On {
         /// For the Buckets.
@@ -46,8 +46,6 @@ pub enum Arbiters {
         log: ArbiterHandle,
         /// For the Archive.
         archive: ArbiterHandle,
-        /// For the Runner.
-        runner: ArbiterHandle,
         /// For the watchdog and the sockets of the control connections.
         control: ArbiterHandle,
     },

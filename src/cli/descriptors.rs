@@ -16,9 +16,8 @@ const PROCESS: usize = 24;
 /// The runtime of one thread.
 const THREAD: usize = 5;
 
-/// The threads of a node that serve no keys: those of its log, its snapshots and long scripts, and
-/// the control thread.
-const OTHER_THREADS: usize = 4;
+/// The threads of a node that serve no keys: the WAL, snapshot and control threads.
+const OTHER_THREADS: usize = 3;
 
 /// A node's listeners and their spare ones, the lock of its directory, the log's present segment
 /// twice and the next one, the snapshot being made, directories while they are read and synced.
@@ -100,7 +99,7 @@ mod tests {
     fn clients_get_what_is_left() {
         let mut config = Config::local(3, 7000).unwrap();
         config.arbiters = 2;
-        let own = 6 * THREAD + NODE + 2 * PEER + STRANGERS;
+        let own = 5 * THREAD + NODE + 2 * PEER + STRANGERS;
         let least = PROCESS + own + HTTP_MIN + CLIENTS_MIN;
         assert_eq!(share(&config, 1, least - 1), Err(least));
         assert_eq!(share(&config, 1, least), Ok(Share { clients: 8, http: 4 }));

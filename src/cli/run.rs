@@ -132,9 +132,9 @@ async fn launch(
     for handle in &handles {
         handle.spawn_fn(move || quorate_logging::set_node(id));
     }
-    let apart = [Arbiter::new(), Arbiter::new(), Arbiter::new(), Arbiter::new()];
-    let [log, archive, runner, control] = apart.each_ref().map(Arbiter::handle);
-    for handle in [&log, &archive, &runner, &control] {
+    let apart = [Arbiter::new(), Arbiter::new(), Arbiter::new()];
+    let [log, archive, control] = apart.each_ref().map(Arbiter::handle);
+    for handle in [&log, &archive, &control] {
         handle.spawn_fn(move || quorate_logging::set_node(id));
     }
     let birth = Birth {
@@ -148,7 +148,7 @@ async fn launch(
     let (tell_begun, begun) = oneshot::channel();
     let (stop, told_to_stop) = oneshot::channel();
     let (tell_stopped, stopped) = oneshot::channel();
-    let on = Arbiters::On { buckets: handles.clone(), log, archive, runner, control };
+    let on = Arbiters::On { buckets: handles.clone(), log, archive, control };
     let lost = || Error::Io("starting a node".into(), std::io::Error::other("its thread ended"));
     let Some(first) = handles.first() else { return Err(lost()) };
     first.spawn(async move {

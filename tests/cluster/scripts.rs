@@ -1,6 +1,8 @@
 //! Scripts and functions over real nodes: keys anywhere, order, long and hostile scripts, the catalog.
 
-use crate::harness::{Client, Cluster, PATIENCE, dial, eventually, read_to_end, show};
+use crate::harness::{
+    Client, Cluster, PARTITIONS, PATIENCE, dial, eventually, expect, read_to_end, show,
+};
 use crate::operations::done;
 use std::io::Write;
 
@@ -259,7 +261,7 @@ fn keys_that_a_script_has_listed_do_not_expire_under_it() {
 fn a_transaction_whose_script_cannot_be_run_does_nothing() {
     let mut cluster = Cluster::start_in_memory_with("limits: { script_time: 600s }\n");
     let (mut client, key) = (cluster.connect(2), cluster.key_on(2, "k"));
-    let long = load(&mut client, "for _ = 1, 1e8 do end");
+    let reader = load(&mut client, "return redis.call('get', 'held')");
     client.say("CONFIG SET lua-time-limit 50");
     let mut refused_with = |sha: &str, error: &str| {
         let queued = ["MULTI", &format!("INCR {key}"), &format!("EVALSHA {sha} 0"), "EXEC"];
@@ -268,7 +270,7 @@ fn a_transaction_whose_script_cannot_be_run_does_nothing() {
         assert_eq!(client.say(&format!("EXISTS {key}")), "0");
     };
     let _holder = hold(&cluster, 2, "held");
-    refused_with(&long, "-BUSY");
+    refused_with(&reader, "-BUSY");
     cluster.connect(2).say("FUNCTION KILL");
     // It has the catalog.
     cluster.kill(1);
@@ -288,6 +290,97 @@ fn a_key_out_of_reach_fails_only_the_calls_that_touch_it() {
     let either = "return redis.call('get', ARGV[1]) or redis.call('get', ARGV[2])";
     assert_eq!(eval(&mut client, either, &[], &[&near, &far]), "\"1\"");
     assert!(eval(&mut client, either, &[], &[&far, &near]).starts_with("-CLUSTERDOWN"));
+}
+
+#[test]
+fn dead_partition_fails_only_its_call_in_a_pipeline() {
+    let mut cluster = Cluster::new(3);
+    let text = cluster.yaml(cluster.name(), PARTITIONS).replace("replicas: 3", "replicas: 1");
+    cluster.write("cluster.yaml", &(text + "limits: { lock_wait: 1s }\n"));
+    cluster.start_all();
+    let (near, far, dead) =
+        (cluster.key_on(1, "k"), cluster.key_on(2, "k"), cluster.key_on(3, "k"));
+    let mut client = cluster.connect(1);
+    let sha = load(&mut client, "redis.call('get', ARGV[1]) return redis.call('incr', KEYS[1])");
+    cluster.kill(3);
+    cluster.wait_log(1, &["lost node 3"]);
+    let healthy = format!("EVALSHA {sha} 2 {near} {far} {far}");
+    let mut count = 0;
+    // The dead partition's key is declared, and then undeclared.
+    for doomed in [format!("2 {near} {dead} {far}"), format!("2 {near} {far} {dead}")] {
+        let mut calls = vec![healthy.clone(); 10];
+        calls[4] = format!("EVALSHA {sha} {doomed}");
+        let mut replies = client.pipeline(&calls);
+        assert!(replies.remove(4).starts_with("-CLUSTERDOWN"), "{replies:?}");
+        assert_eq!(replies, (count + 1..=count + 9).map(|n| n.to_string()).collect::<Vec<_>>());
+        count += 9;
+    }
+}
+
+#[test]
+fn locked_key_does_not_delay_the_earlier_calls_of_a_pipeline() {
+    let cluster = Cluster::start_with("limits: { script_time: 600s, lock_wait: 600s }\n");
+    let (near, far, held) =
+        (cluster.key_on(1, "k"), cluster.key_on(2, "k"), cluster.key_on(3, "k"));
+    let mut client = cluster.connect(1);
+    client.say("CONFIG SET lua-time-limit 0");
+    let sha = load(&mut client, "return redis.call('incr', KEYS[1])");
+    let _holder = hold(&cluster, 1, &held);
+    let mut stream = dial(cluster.ports(1).client);
+    let calls = format!("EVALSHA {sha} 2 {near} {far}\r\nEVALSHA {sha} 2 {far} {held}\r\n");
+    stream.write_all(calls.as_bytes()).unwrap();
+    expect(&mut stream, ":1\r\n");
+    assert_eq!(client.say(&format!("GET {near}")), "\"1\"");
+    assert_eq!(client.say("FUNCTION KILL"), "OK");
+    expect(&mut stream, ":1\r\n");
+}
+
+#[test]
+fn runaway_scripts_do_not_fail_long_scripts_on_other_keys() {
+    let cluster = Cluster::start_in_memory_with("limits: { script_time: 600s }\n");
+    let mut client = cluster.connect(1);
+    client.say("CONFIG SET lua-time-limit 50");
+    let mut runaways = Vec::new();
+    // The last round occupies all general Runners.
+    for key in cluster.keys_on(1, "held", 4) {
+        let warnings = || cluster.log(1).matches("its keys answer BUSY").count();
+        let (mut runaway, before) = (cluster.connect(1), warnings());
+        runaway.send(&["EVAL", ENDLESS, "1", &key]);
+        runaways.push(runaway);
+        eventually("the script exceeds the limit", PATIENCE, || {
+            (warnings() > before).then_some(())
+        });
+        let long = "for _ = 1, 1e6 do end return redis.call('incr', KEYS[1])";
+        assert_eq!(eval(&mut client, long, &["free"], &[]), runaways.len().to_string());
+    }
+    assert_eq!(cluster.connect(2).say("SCRIPT KILL"), "OK");
+    for mut runaway in runaways {
+        assert!(runaway.next(PATIENCE).is_some_and(|reply| reply.contains("killed")));
+    }
+}
+
+#[test]
+fn kill_spares_scripts_below_the_time_limit_while_another_exceeds_it() {
+    let cluster = Cluster::start_in_memory_with("limits: { script_time: 600s }\n");
+    let mut client = cluster.connect(1);
+    client.say("CONFIG SET lua-time-limit 50");
+    cluster.connect(2).say("CONFIG SET lua-time-limit 600000");
+    let (mut overdue, mut recent) = (hold(&cluster, 1, "overdue"), hold(&cluster, 2, "recent"));
+    cluster.wait_log(1, &["its keys answer BUSY"]);
+    assert_eq!(client.say("FUNCTION KILL"), "OK");
+    assert!(overdue.next(PATIENCE).is_some_and(|reply| reply.contains("killed")));
+    assert!(cluster.connect(2).say("FUNCTION STATS").contains("duration_ms"));
+    assert_eq!(client.say("FUNCTION KILL"), "OK");
+    assert!(recent.next(PATIENCE).is_some_and(|reply| reply.contains("killed")));
+}
+
+/// Unpatched Lua hashes these strings alike, and needs minutes to intern them.
+#[test]
+fn similar_strings_do_not_exhaust_the_script_time() {
+    let cluster = Cluster::start_in_memory();
+    let script = "local all, prefix = {}, ('x'):rep(1000) \
+        for i = 100000, 199999 do all[i] = prefix .. i .. 'x' end return #all[199999]";
+    assert_eq!(eval(&mut cluster.connect(1), script, &[], &[]), "1007");
 }
 
 #[test]

@@ -3,12 +3,16 @@
 //! All scripts of a job queue want the same few keys. One after the other, each would hold them for a round of
 //! messages and a sync. So calls that want a key of a transaction under way wait here, and then run as one
 //! transaction: a *convoy*. It is group commit, before the locks.
+//!
+//! One call must not fail or delay the others. A convoy that is refused or stalls is therefore [`split`].
 
 use super::call::{CallKind, CallList, ScriptCall};
 use super::job::Job;
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::Op;
 use quorate_batch::flight::known_as;
+use quorate_batch::refusal::Refusal;
+use quorate_cluster::slots::Atlas;
 use quorate_commands::plan::Placing;
 use quorate_commands::workspace::SCRIPT_KEYS_MAX;
 use quorate_lua::Sha;
@@ -185,9 +189,163 @@ impl<T> Convoys<T> {
     }
 }
 
+/// Clients whose calls run as one transaction.
+#[derive(Debug)]
+pub struct CallGroup<T> {
+    /// The clients, in the order of their calls.
+    pub passengers: Vec<Passenger<T>>,
+    /// Whether the calls would wait for the same locks or leader if they ran separately. Only then does a
+    /// transaction of several calls wait for the full timeout.
+    pub waits_together: bool,
+}
+
+/// The parts of a group that was refused.
+#[derive(Debug)]
+pub struct GroupSplit<T> {
+    /// Groups to retry. Each is smaller than the refused group, or now waits together.
+    pub retried: Vec<CallGroup<T>>,
+    /// Clients that receive the refusal. A client with several calls retries them one by one.
+    pub refused: Vec<Passenger<T>>,
+}
+
+/// Splits a group whose transaction was refused, so that only the call that caused the refusal fails.
+///
+/// Calls that wait for the same reason stay together. Otherwise a failover or a contended key would turn a
+/// convoy into hundreds of transactions that compete for the same locks.
+///
+/// | Refusal | Calls that stay together |
+/// | --- | --- |
+/// | No leader | Calls that declare a key of the partition; and, if there are any, the remaining calls |
+/// | Locked, after a short wait | Calls that are connected by shared keys |
+/// | Any other | None |
+pub fn split<T>(group: CallGroup<T>, refusal: &Refusal, atlas: &Atlas) -> GroupSplit<T> {
+    let CallGroup { passengers, waits_together: has_waited } = group;
+    if passengers.len() == 1 {
+        return GroupSplit { retried: Vec::new(), refused: passengers };
+    }
+    let (mut refused, mut rest): (Vec<_>, Vec<_>) =
+        passengers.into_iter().partition(|one| one.calls.ops().len() > 1);
+    let mut retried = Vec::new();
+    match refusal {
+        Refusal::NoLeader(partition) => {
+            let blocked: Vec<_> = rest
+                .extract_if(.., |one| declares_key_in(&one.calls.ops().op(0), *partition, atlas))
+                .collect();
+            if !blocked.is_empty() {
+                let passengers = std::mem::take(&mut rest);
+                retried.push(CallGroup { passengers, waits_together: false });
+            }
+            if has_waited {
+                refused.extend(blocked);
+            } else {
+                retried.push(CallGroup { passengers: blocked, waits_together: true });
+            }
+        }
+        Refusal::Locked if !has_waited => {
+            let groups = connected_by_keys(std::mem::take(&mut rest));
+            retried.extend(groups.map(|passengers| CallGroup { passengers, waits_together: true }));
+        }
+        _ => {}
+    }
+    let alone = |one| CallGroup { passengers: vec![one], waits_together: true };
+    retried.extend(rest.into_iter().map(alone));
+    retried.retain(|group| !group.passengers.is_empty());
+    GroupSplit { retried, refused }
+}
+
+/// Returns whether a call declares a key of `partition`, and so cannot run without that partition.
+pub fn declares_key_in(call: &Op<'_>, partition: PartitionId, atlas: &Atlas) -> bool {
+    let table = call.head.table;
+    !atlas.is_eventual(table)
+        && ScriptCall::declared(call).any(|key| atlas.partition_of_key(table, key) == partition)
+}
+
+/// Groups clients that share a key, directly or through other clients.
+///
+/// A call keeps its locks while it waits for another one, so these clients would wait for each other anyway.
+fn connected_by_keys<T>(passengers: Vec<Passenger<T>>) -> impl Iterator<Item = Vec<Passenger<T>>> {
+    // Each client has the label of its group. A convoy is small enough to relabel a group for each merge.
+    let mut labels: Vec<usize> = (0..passengers.len()).collect();
+    let mut first_users = BTreeMap::new();
+    for (index, passenger) in passengers.iter().enumerate() {
+        for key in &passenger.wanted {
+            let (old, new) = (labels[index], labels[*first_users.entry(*key).or_insert(index)]);
+            if old != new {
+                labels.iter_mut().filter(|label| **label == old).for_each(|label| *label = new);
+            }
+        }
+    }
+    let mut groups = BTreeMap::<usize, Vec<_>>::new();
+    for (label, passenger) in labels.into_iter().zip(passengers) {
+        groups.entry(label).or_default().push(passenger);
+    }
+    groups.into_values()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cache::Program;
+    use quorate_cluster::slots::Ring;
+    use quorate_commands::argv::ArgvBuf;
+    use quorate_commands::scripts::Callee;
+    use quorate_commands::spec;
+    use quorate_lua::ScriptFlags;
+    use quorate_store::tables::KeyHasher;
+
+    /// Splits a group and describes the result. In `clients`, spaces separate clients, commas separate
+    /// calls, and each letter is a declared key. `!` marks a group that waits together.
+    fn split_of(clients: &str, waits_together: bool, refusal: &Refusal) -> String {
+        let (atlas, hasher) = (Atlas::new(Ring::new(1024), |_| 0), KeyHasher::new(1));
+        let table = TableIndex::default();
+        let place = Placing { atlas: &atlas, hasher, table, resp3: false, key_bytes_max: 9 };
+        let (text, flags) = (Default::default(), ScriptFlags::default());
+        let program = Program { sha: Sha::of(b""), text, function: None, flags };
+        let eval = (spec::lookup(b"eval").unwrap(), Callee::Source);
+        let passengers = clients.split(' ').map(|client| {
+            let mut calls = CallList::default();
+            for keys in client.split(',') {
+                let count = keys.len().to_string();
+                let words = [&b"eval"[..], b"", count.as_bytes()].into_iter();
+                let words: ArgvBuf = words.chain(keys.as_bytes().chunks(1)).collect();
+                calls.push(eval, words.argv(), &program, &place, (0, 0)).unwrap();
+            }
+            Passenger { wanted: Habits::default().wanted(&calls, &place), calls, client }
+        });
+        let group = CallGroup { passengers: passengers.collect(), waits_together };
+        let GroupSplit { retried, refused } = split(group, refusal, &atlas);
+        let names =
+            |all: &[Passenger<&str>]| Vec::from_iter(all.iter().map(|one| one.client)).join(" ");
+        let retried = retried.iter().map(|group| {
+            format!("[{}]{}", names(&group.passengers), if group.waits_together { "!" } else { "" })
+        });
+        format!("{} refused: {}", retried.collect::<String>(), names(&refused))
+    }
+
+    #[test]
+    fn missing_leader_fails_only_the_calls_that_need_it() {
+        let atlas = Atlas::new(Ring::new(1024), |_| 0);
+        let dead = Refusal::NoLeader(atlas.partition_of_key(TableIndex::default(), b"x"));
+        assert_eq!(split_of("a ax b x a,x", false, &dead), "[a b][ax x]! refused: a,x");
+        assert_eq!(split_of("a ax x", true, &dead), "[a] refused: ax x");
+        // The key was not declared, so any call may be the cause.
+        assert_eq!(split_of("a b", false, &dead), "[a]![b]! refused: ");
+    }
+
+    #[test]
+    fn lock_wait_separates_calls_without_shared_keys() {
+        let locked = Refusal::Locked;
+        assert_eq!(split_of("a c b ab d,a", false, &locked), "[c]![a b ab]! refused: d,a");
+        assert_eq!(split_of("a ab", true, &locked), "[a]![ab]! refused: ");
+    }
+
+    #[test]
+    fn other_refusals_are_retried_once_per_call() {
+        for refusal in [Refusal::Full, Refusal::TooMuch, Refusal::Busy, Refusal::Contention] {
+            assert_eq!(split_of("a a", false, &refusal), "[a]![a]! refused: ");
+            assert_eq!(split_of("a", true, &refusal), " refused: a");
+        }
+    }
 
     #[test]
     fn clients_that_meet_a_convoy_leave_together_behind_it() {

@@ -39,6 +39,8 @@ const GUESSED_GROWTH_MAX: usize = 1 << 20;
 pub struct JobManner {
     /// They must commit together: they are those of a `MULTI`.
     pub is_atomic: bool,
+    /// Separate calls would all wait for the same locks or leader, so splitting them early gains nothing.
+    pub waits_together: bool,
     /// Keys may be locked that turn out not to be needed.
     pub may_guess: bool,
 }
@@ -153,6 +155,11 @@ impl Job {
     /// Whether it has several calls, which need not commit together.
     pub fn may_split(&self) -> bool {
         !self.manner.is_atomic && self.calls.ops().len() > 1
+    }
+
+    /// Returns whether it should be split after a short wait for locks or a leader.
+    pub fn fails_fast(&self) -> bool {
+        self.may_split() && !self.manner.waits_together
     }
 
     /// Whether it has asked for keys on a guess.

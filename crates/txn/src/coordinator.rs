@@ -60,6 +60,9 @@ const FAILURES_MAX: u32 = 16;
 /// How soon an attempt is repeated that found a partition without its leader.
 const PAUSE_MS: u64 = 20;
 
+/// How long a transaction of [`Transactions::begin_fail_fast`] waits for locks or a leader.
+const FAIL_FAST_MS: u64 = 250;
+
 /// How often a decision is asked for again while its primary's leader changes.
 const REDECIDE_AFTER_MS: u64 = 300;
 
@@ -187,6 +190,8 @@ struct Txn {
     /// Its outcome depends on its timestamp even if none of its keys expires between the grants.
     uses_clock: bool,
     round: Round,
+    /// It is refused after [`FAIL_FAST_MS`] of waiting for locks or a leader.
+    fails_fast: bool,
     failures: u32,
     /// What this attempt's participants have answered, and what is gathered of their keys.
     answers: AnswerBytes,
@@ -342,6 +347,23 @@ impl<M: Machine> Transactions<M> {
         self.attempt(sequence, now, effects);
     }
 
+    /// As [`Transactions::begin`], but each wait for locks or a leader lasts at most [`FAIL_FAST_MS`].
+    ///
+    /// This is for a batch of independent script calls. Its client splits the batch after a refusal, so
+    /// that the other calls do not wait for the keys of one.
+    pub fn begin_fail_fast(
+        &mut self,
+        client: ClientId,
+        work: Work,
+        now: Now,
+        effects: &mut Vec<TxnEffect>,
+    ) {
+        let Some(txn) = self.admit(client, work, now, effects) else { return };
+        txn.fails_fast = true;
+        let sequence = txn.id.sequence;
+        self.attempt(sequence, now, effects);
+    }
+
     /// Makes a transaction of work, unless that ends at once.
     fn admit(
         &mut self,
@@ -378,6 +400,7 @@ impl<M: Machine> Transactions<M> {
             work,
             members: Vec::new(),
             primary,
+            fails_fast: false,
             failures: 0,
             answers,
             gathered,
@@ -467,6 +490,9 @@ impl<M: Machine> Transactions<M> {
                 txn.until = waited.saturating_add(self.wait_ms);
             }
             let (id, primary, is_bundle) = (txn.id, txn.primary, txn.is_bundle());
+            // The current wait began `wait_ms` before `until`.
+            let is_stalled =
+                txn.fails_fast && txn.until.saturating_sub(self.wait_ms) + FAIL_FAST_MS <= waited;
             match &mut txn.phase {
                 Phase::Pausing { .. } if is_bundle => self.dissolve(sequence, now, effects),
                 Phase::Deciding { since, .. } if *since + DECIDE_MAX_MS <= waited => {
@@ -485,7 +511,7 @@ impl<M: Machine> Transactions<M> {
                     }
                     self.tend_ballot(id, waited, effects);
                 }
-                Phase::Pausing { lacking, .. } if txn.until <= waited => {
+                Phase::Pausing { lacking, .. } if is_stalled || txn.until <= waited => {
                     let refusal = Refusal::NoLeader(*lacking);
                     self.refuse(sequence, refusal, effects);
                 }
@@ -493,6 +519,9 @@ impl<M: Machine> Transactions<M> {
                     self.attempt(sequence, now, effects);
                 }
                 Phase::Pausing { .. } => {}
+                Phase::Locking { .. } if is_stalled => {
+                    self.refuse(sequence, Refusal::Locked, effects);
+                }
                 Phase::Locking { .. } if is_bundle && txn.begun + bundles::SLOW_MS <= now.mono => {
                     self.bundling.is_held_up = true;
                     self.fail(id, now, effects);

@@ -18,8 +18,10 @@ impl Bucket {
                 let turn = &mut local.turn(Instant::now());
                 evaluator.run_in_place(&mut self.core, (batch, replies), now, turn)
             }
-            (Some(KILL), _) => {
-                let is_killed = self.setup.runner.kill(batch.op(0).args.get(0) == [1]);
+            (Some(KILL), local) => {
+                let [function, only_busy] = [0, 1].map(|at| batch.op(0).args.get(at) == [1]);
+                let is_killed =
+                    local.as_ref().is_some_and(|local| local.kill_scripts(function, only_busy));
                 replies.push(&[u8::from(is_killed)]);
                 Executed::Done(batch, replies)
             }

@@ -14,6 +14,8 @@ use tokio::sync::mpsc;
 pub struct Interact {
     /// What is locked at first, in the order of partitions.
     pub shares: Vec<(PartitionId, Share)>,
+    /// Whether to give up early on locks and leaders, because the client can split its work.
+    pub fails_fast: bool,
     /// Where the client is told. There is one message for each step and for each attempt.
     pub news: mpsc::UnboundedSender<TxnNews>,
 }
@@ -35,12 +37,17 @@ pub enum TxnNews {
 impl Handler<Interact> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, Interact { shares, news }: Interact, _: &mut Context<Self>) {
+    fn handle(&mut self, Interact { shares, fails_fast, news }: Interact, _: &mut Context<Self>) {
         self.next_client += 1;
         let (client, mode) = (ClientId(self.next_client), Mode::Interactive { may_refer: true });
         self.interactive.insert(client, news);
         let work = Work { mode, shares, script: Batch::new(), is_one: false };
-        self.transactions.begin(client, work, (self.clock)(), &mut self.effects);
+        let now = (self.clock)();
+        if fails_fast {
+            self.transactions.begin_fail_fast(client, work, now, &mut self.effects);
+        } else {
+            self.transactions.begin(client, work, now, &mut self.effects);
+        }
     }
 }
 

@@ -99,6 +99,21 @@ impl Local {
         Placing { atlas, hasher: *hasher, table, resp3, key_bytes_max: limits.key }
     }
 
+    /// Returns `lua-time-limit`: how long a script runs before its keys answer `BUSY`.
+    pub fn busy_threshold(&self) -> Duration {
+        match self.facts().settings.size("busy-reply-threshold") {
+            0 => Duration::MAX,
+            ms => Duration::from_millis(ms as u64),
+        }
+    }
+
+    /// Stops this node's long scripts, or its functions. With `only_busy`, spares those that have not
+    /// reached [`Local::busy_threshold`]. Returns whether any was stopped.
+    pub fn kill_scripts(&self, function: bool, only_busy: bool) -> bool {
+        let age = if only_busy { self.busy_threshold() } else { Duration::ZERO };
+        self.setup.runners.kill(function, age)
+    }
+
     /// A seed that no other call has.
     pub fn seed(&self, micros: u64) -> u64 {
         let call = self.scripts.calls.replace(self.scripts.calls.get() + 1);

@@ -13,7 +13,7 @@ use crate::actors::log::{self as disk, Log, Stop};
 use crate::actors::metrics::{self, Metrics, Refused};
 use crate::actors::peer::{self, Peer};
 use crate::actors::recovery::{self, Found, is_logged};
-use crate::actors::runner::{Runner, RunnerLink};
+use crate::actors::runner::RunnerPool;
 use crate::actors::users::{self, UserStore};
 use crate::actors::watchdog;
 use crate::metrics::LogCounts;
@@ -38,7 +38,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
 /// How often a node that has no room to start looks for some, and after how many looks it says so
@@ -107,7 +108,7 @@ pub async fn start(
     let users = UserStore::open(config.clone(), id, declared, birth.clock, arbiters.for_files())?;
     let lua_seed = random().map_err(|error| Error::Io("seeding Lua's hash".into(), error))?;
     let lua_seed = u64::from_le_bytes(lua_seed);
-    let setup = setup(&config, birth, &arbiters, lua_seed, &users, credentials.clone());
+    let setup = setup(&config, id, birth, lua_seed, &users, credentials.clone());
     let plan = Plan { setup, config, own, id, arbiters, birth, busy: watch::Sender::default() };
 
     let topology = Arc::new(Topology::new(past.placement.clone()));
@@ -213,11 +214,11 @@ async fn open_once_there_is_room(
     Err(error)
 }
 
-/// What the node's arbiters are given. The Runner starts here, for it needs no other actor.
+/// What the node's arbiters are given. The Runners start here, because they need no other actor.
 fn setup(
     config: &Config,
+    id: NodeId,
     birth: Birth,
-    arbiters: &Arbiters,
     lua_seed: u64,
     users: &UserStore,
     credentials: LatestCredentials,
@@ -227,14 +228,11 @@ fn setup(
     let hasher = KeyHasher::new(config.hash_seed());
     let Limits { script_memory: memory, transaction: written, key, value, .. } = config.limits;
     let scripts = ScriptLimits { memory, written, key, value };
-    let ((tell, running), places) = (watch::channel(None), atlas.clone());
-    let runner = move |_: &mut Context<Runner>| {
-        Runner::new(Evaluator::new(places, hasher, scripts, lua_seed), tell)
-    };
-    let address = match arbiters {
-        Arbiters::On { runner: on, .. } => Runner::start_in_arbiter(on, runner),
-        Arbiters::Here => Runner::create(runner),
-    };
+    let places = atlas.clone();
+    let runners = RunnerPool::start(move || {
+        quorate_logging::set_node(id);
+        Evaluator::new(places.clone(), hasher, scripts, lua_seed)
+    });
     let partitions = (0..config.groups()).map(PartitionId);
     Setup {
         atlas,
@@ -243,7 +241,7 @@ fn setup(
         catalog: config.catalog(),
         scripts,
         lua_seed,
-        runner: RunnerLink { address, running },
+        runners,
         users: users.users(),
         credentials,
         is_protected: config.security.is_on(),

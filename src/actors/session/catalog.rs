@@ -251,10 +251,18 @@ async fn swap(local: &Rc<Local>, change: &LibraryChange, added: &[Library]) -> R
 }
 
 /// Stops the scripts that run for long on any node, or the functions. False if there are none.
+///
+/// If some have exceeded `lua-time-limit`, only those are stopped: killing a runaway script must not fail
+/// the long scripts of other clients.
 async fn kill(local: &Local, function: bool) -> bool {
+    kill_everywhere(local, function, true).await || kill_everywhere(local, function, false).await
+}
+
+async fn kill_everywhere(local: &Local, function: bool, only_busy: bool) -> bool {
+    let flags = [u8::from(function), u8::from(only_busy)];
     let asked = local.book.peers.values().map(|peer| {
         let mut batch = Batch::new();
-        batch.push(OpHead::without_keys(KILL, local.setup.catalog), [&[u8::from(function)][..]]);
+        batch.push(OpHead::without_keys(KILL, local.setup.catalog), flags.chunks(1));
         let (answer, outcome) = oneshot::channel();
         peer.do_send(Execute {
             batch,
@@ -263,13 +271,13 @@ async fn kill(local: &Local, function: bool) -> bool {
         });
         timeout(PATIENCE, outcome)
     });
-    let here = local.setup.runner.kill(function);
+    let here = local.kill_scripts(function, only_busy);
     let told = join_all(asked).await;
     here || told.iter().any(|told| matches!(told, Ok(Ok(Ok((_, replies)))) if replies.bytes == [1]))
 }
 
 fn stats(local: &Local, libraries: &Libraries, reply: &mut Reply<'_>) {
-    let running = local.setup.runner.running.borrow().clone();
+    let running = local.setup.runners.running(true).min_by_key(|running| running.since);
     reply.map(2);
     reply.bulk(b"running_script");
     match running.as_ref().and_then(|running| Some((running, running.function.as_ref()?))) {

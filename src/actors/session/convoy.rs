@@ -10,7 +10,7 @@ use quorate_batch::Replies;
 use quorate_batch::refusal::Refusal;
 use quorate_commands::reply::Reply;
 use quorate_scripting::call::CallList;
-use quorate_scripting::convoys::{ConvoyId, Departure, Passenger};
+use quorate_scripting::convoys::{CallGroup, ConvoyId, Departure, GroupSplit, Passenger, split};
 use quorate_scripting::job::{Job, JobManner, JobNeeds};
 use quorate_txn::coordinator::{NextStep, Showing};
 use quorate_txn::protocol::{Ended, Share, Watched};
@@ -35,6 +35,12 @@ const FETCH_MAX: Duration = Duration::from_millis(250);
 /// A convoy is split up once one of its calls has kept the others, and their keys, for so long.
 const SPLIT_AFTER: Duration = Duration::from_millis(250);
 
+/// A convoy is also split once its calls have run for this long in total.
+const CONVOY_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// A call waits for a free Runner for this much longer than `limits.script_time`.
+const QUEUE_GRACE: Duration = Duration::from_secs(1);
+
 const STOPPING: Ended = Ended::Unknown(Refusal::Stopping);
 
 /// Runs a client's calls, together with those of others that want the same keys.
@@ -49,38 +55,37 @@ pub(super) async fn join(local: &Rc<Local>, calls: CallList) -> Arrival {
     arrival.await.unwrap_or(Err(STOPPING))
 }
 
-/// Whether a single call may be the reason of a failure, so that the others should be tried without it.
-pub(super) fn may_be_of_one(ended: &Ended) -> bool {
-    use Refusal::{Busy, Full, TooMuch, Unreachable};
-    matches!(ended, Ended::Refused(Full | TooMuch | Busy | Unreachable(_)))
+async fn travel(local: Rc<Local>, (id, passengers): Departure<oneshot::Sender<Arrival>>) {
+    let mut running = pin!(serve(&local, CallGroup { passengers, waits_together: false }));
+    let has_ended = timeout(HOLD_BACK_MAX, &mut running).await.is_ok();
+    release(&local, id);
+    if !has_ended {
+        running.await;
+    }
 }
 
-async fn travel(local: Rc<Local>, (id, passengers): Departure<oneshot::Sender<Arrival>>) {
+/// Runs a group of calls as one transaction and answers its clients. A refused group is retried in parts.
+async fn serve(local: &Local, group: CallGroup<oneshot::Sender<Arrival>>) {
     let mut calls = CallList::default();
-    passengers.iter().for_each(|one| calls.extend(&one.calls, 0..one.calls.ops().len()));
-    let mut running = pin!(run(&local, calls, None));
-    let soon = timeout(HOLD_BACK_MAX, &mut running).await;
-    release(&local, id);
-    let arrival = match soon {
-        Ok(arrival) => arrival,
-        Err(_) => running.await,
+    group.passengers.iter().for_each(|one| calls.extend(&one.calls, 0..one.calls.ops().len()));
+    let arrival = run(local, calls, None, group.waits_together).await;
+    let (answered, retried) = match &arrival {
+        Err(Ended::Refused(refusal)) => {
+            let GroupSplit { retried, refused } = split(group, refusal, &local.setup.atlas);
+            (refused, retried)
+        }
+        _ => (group.passengers, Vec::new()),
     };
-    // A client that has gone needs no answer.
-    if passengers.len() > 1 && arrival.as_ref().is_err_and(may_be_of_one) {
-        let alone = passengers.into_iter().map(async |Passenger { calls, client, .. }| {
-            let _ = client.send(run(&local, calls, None).await);
-        });
-        join_all(alone).await;
-        return;
-    }
     let mut next = 0..;
-    for Passenger { calls, client, .. } in passengers {
+    for Passenger { calls, client, .. } in answered {
+        // A client that has gone needs no answer.
         let _ = client.send(arrival.as_ref().map_err(Ended::clone).map(|all| {
             let mut own = Replies::default();
             next.by_ref().take(calls.ops().len()).for_each(|index| own.push(all.get(index)));
             own
         }));
     }
+    join_all(retried.into_iter().map(|group| Box::pin(serve(local, group)))).await;
 }
 
 fn release(local: &Rc<Local>, id: ConvoyId) {
@@ -91,14 +96,17 @@ fn release(local: &Rc<Local>, id: ConvoyId) {
 }
 
 /// Runs calls as one transaction. Those of a `MULTI` come with its `watched` keys, which must be unchanged.
+///
+/// Several independent calls are refused after a short wait for locks or a leader, unless `waits_together`.
 pub(super) async fn run(
     local: &Local,
     calls: CallList,
     watched: Option<Vec<(PartitionId, Watched)>>,
+    waits_together: bool,
 ) -> Arrival {
     let (calls, habits) = (Arc::new(calls), &local.scripts.habits);
     let place = local.placing(TableIndex::default(), false);
-    let mut manner = JobManner { is_atomic: watched.is_some(), may_guess: true };
+    let mut manner = JobManner { is_atomic: watched.is_some(), waits_together, may_guess: true };
     loop {
         let is_habitual = habits.borrow().expects_more(&calls);
         let mut shares = habits.borrow().shares(&calls, &place);
@@ -112,6 +120,7 @@ pub(super) async fn run(
             news,
             attempt: None,
             spent: (0, Duration::ZERO),
+            spent_by_all: Duration::ZERO,
         };
         let Err(ended) = carrier.carry(shares).await else {
             let (answers, learned) = carrier.job.finish();
@@ -120,8 +129,7 @@ pub(super) async fn run(
         };
         // The obstacle may have been a key that no call needs.
         let was_hasty = manner.may_guess && (is_habitual || carrier.job.has_guessed());
-        let is_split = carrier.job.may_split() && may_be_of_one(&ended);
-        if !was_hasty || is_split || !matches!(ended, Ended::Refused(_)) {
+        if !was_hasty || carrier.job.may_split() || !matches!(ended, Ended::Refused(_)) {
             return Err(ended);
         }
         habits.borrow_mut().forget(&calls);
@@ -138,12 +146,19 @@ struct Carrier<'a> {
     attempt: Option<TxnId>,
     /// The furthest call that has run, and for how long in all of its runs.
     spent: (usize, Duration),
+    /// The total time of all runs of all calls.
+    spent_by_all: Duration,
 }
 
 impl Carrier<'_> {
     async fn carry(&mut self, first: BTreeMap<PartitionId, Share>) -> Result<(), Ended> {
         let mut needs = if first.is_empty() { self.run_here() } else { JobNeeds::Keys(first) };
         loop {
+            let is_unfinished =
+                matches!(needs, JobNeeds::Keys(_) | JobNeeds::Turn | JobNeeds::Time);
+            if is_unfinished && self.job.may_split() && self.spent_by_all >= CONVOY_TIME_MAX {
+                needs = JobNeeds::Abort(Refusal::Busy);
+            }
             let news = match needs {
                 JobNeeds::Commit(_) if self.attempt.is_none() => return Ok(()),
                 JobNeeds::Abort(refusal) if self.attempt.is_none() => {
@@ -185,10 +200,8 @@ impl Carrier<'_> {
     async fn lock(&mut self, shares: BTreeMap<PartitionId, Share>) -> Option<TxnNews> {
         let Some(news) = self.tell.take() else { return self.ask(NextStep::Extend(shares)).await };
         self.local.counters.borrow_mut().transactions += 1;
-        self.local
-            .book
-            .coordinator
-            .do_send(Interact { shares: shares.into_iter().collect(), news });
+        let (shares, fails_fast) = (shares.into_iter().collect(), self.job.fails_fast());
+        self.local.book.coordinator.do_send(Interact { shares, fails_fast, news });
         self.news.recv().await
     }
 
@@ -213,6 +226,7 @@ impl Carrier<'_> {
     /// Counts the time of a run that has `begun`, and stops a call that has had all of its own.
     fn spend(&mut self, begun: Instant, needs: JobNeeds) -> JobNeeds {
         let (place, max) = (self.job.place(), self.local.setup.limits.script_time);
+        self.spent_by_all += begun.elapsed();
         self.spent = match self.spent {
             _ if matches!(needs, JobNeeds::Refresh) => (0, Duration::ZERO),
             (furthest, _) if place > furthest => (place, Duration::ZERO),
@@ -255,17 +269,26 @@ impl Carrier<'_> {
         }
     }
 
-    /// Has the Runner run the next call.
+    /// Has a Runner run the next call.
     ///
     /// # Errors
     /// News of the transaction that came first: the run is given up.
     async fn run_apart(&mut self) -> Result<JobNeeds, Option<TxnNews>> {
-        let (local, runner) = (self.local, &self.local.setup.runner);
+        let (local, asked) = (self.local, Instant::now());
+        let script_time = local.setup.limits.script_time;
+        // Every script that runs now ends within `script_time`.
+        let wait_max = if self.job.may_split() { SPLIT_AFTER } else { script_time + QUEUE_GRACE };
+        let runner = tokio::select! {
+            biased;
+            news = self.news.recv() => return Err(news),
+            runner = timeout(wait_max, local.setup.runners.reserve(self.spent.1)) => runner,
+        };
+        let Ok(Some(runner)) = runner else { return Ok(JobNeeds::Abort(Refusal::Busy)) };
         let (news, mut told) = mpsc::unbounded_channel();
-        let left = local.setup.limits.script_time.saturating_sub(self.spent.1);
+        let left = script_time.saturating_sub(self.spent.1);
         let thresholds = local.facts().settings.collections();
-        runner.address.do_send(RunLong { job: Box::new(self.job.clone()), left, thresholds, news });
-        let (mut since, mut has_begun, mut is_busy) = (Instant::now(), false, false);
+        runner.run(RunLong { job: Box::new(self.job.clone()), left, thresholds, news });
+        let (since, mut is_busy) = (Instant::now(), false);
         let mut looks = interval(LOOK);
         loop {
             tokio::select! {
@@ -275,20 +298,17 @@ impl Carrier<'_> {
                     return Err(news);
                 }
                 _ = looks.tick(), if !is_busy => {
-                    let threshold = local.facts().settings.size("busy-reply-threshold") as u128;
-                    let ahead = runner.running.borrow().as_ref().map(|running| running.since);
-                    let waited = ahead.filter(|_| !has_begun).map_or(since, |ahead| ahead.min(since));
-                    is_busy = threshold > 0 && waited.elapsed().as_millis() >= threshold && told.is_empty();
-                    let is_split = self.job.may_split() && (is_busy || since.elapsed() >= SPLIT_AFTER);
-                    if is_split || is_busy && !has_begun {
+                    let threshold = local.busy_threshold();
+                    is_busy = since.elapsed() >= threshold && told.is_empty();
+                    if self.job.may_split() && (is_busy || asked.elapsed() >= SPLIT_AFTER) {
                         return Ok(JobNeeds::Abort(Refusal::Busy));
                     } else if is_busy {
-                        log::warn!(target: "script", "a script has run for {threshold} ms, its keys answer BUSY");
+                        let ms = threshold.as_millis();
+                        log::warn!(target: "script", "a script has run for {ms} ms, its keys answer BUSY");
                         self.tell_step(NextStep::Busy);
                     }
                 }
                 said = told.recv() => match said {
-                    Some(RunnerNews::Begun) => (since, has_begun) = (Instant::now(), true),
                     Some(RunnerNews::Asks(spec, words, resp3, tell)) => {
                         let mut reply = Vec::new();
                         local.answer_script(spec, words.argv(), &mut Reply::new(&mut reply, resp3));

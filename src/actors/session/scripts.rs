@@ -11,6 +11,7 @@ use crate::actors::submission::Submitted;
 use quorate_acl::denials::Denial;
 use quorate_base::ids::{Now, PartitionId};
 use quorate_batch::flight::KEEP_BYTES_MAX;
+use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, OpHead, Part, Replies};
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::plan::Placing;
@@ -20,8 +21,9 @@ use quorate_commands::spec::{self, Run, Spec};
 use quorate_commands::transaction::Queue;
 use quorate_pubsub::TopicKind;
 use quorate_scripting::call::{CallAnswer, CallList, Notice};
-use quorate_scripting::convoys::CONVOY_CALLS_MAX;
+use quorate_scripting::convoys::{CONVOY_CALLS_MAX, declares_key_in};
 use quorate_scripting::route::{Site, Whereabouts, next_group};
+use quorate_txn::protocol::Ended;
 use std::future::poll_fn;
 use std::io;
 use std::ops::Range;
@@ -256,6 +258,8 @@ impl Session {
     /// Has some calls run under locks: together, or else one by one.
     async fn run_locked(&mut self, calls: &mut Calls, group: Range<usize>) -> io::Result<()> {
         let (mut next, mut together) = (group.start, group.len());
+        // A partition that one call has already waited for in vain. Later calls do not wait again.
+        let mut leaderless = None;
         while next < group.end && !self.entry.signal.is_killed() {
             if !self.out.is_empty() {
                 self.write_collected().await?;
@@ -263,13 +267,22 @@ impl Session {
             let mut list = CallList::default();
             list.extend(&calls.list, next..next + together);
             let mut failure = Vec::new();
-            let answers = match convoy::join(&self.local, list).await {
+            let is_needed =
+                |id: &_| declares_key_in(&list.ops().op(0), *id, &self.local.setup.atlas);
+            let arrival = match leaderless.filter(is_needed) {
+                Some(partition) => Err(Ended::Refused(Refusal::NoLeader(partition))),
+                None => convoy::join(&self.local, list).await,
+            };
+            let answers = match arrival {
                 Ok(answers) => answers,
-                Err(ended) if together > 1 && convoy::may_be_of_one(&ended) => {
+                Err(Ended::Refused(_)) if together > 1 => {
                     together = 1;
                     continue;
                 }
                 Err(ended) => {
+                    if let Ended::Refused(Refusal::NoLeader(partition)) = ended {
+                        leaderless = Some(partition);
+                    }
                     conclude(ended, &mut Reply::new(&mut failure, false), |_, _| {});
                     Replies::default()
                 }
@@ -386,7 +399,7 @@ impl Session {
             steps.push(if known.is_empty() { From::Call(next) } else { From::Known(known) });
         }
         let arrival =
-            convoy::run(&local, list, Some(self.state.watching.watched().collect())).await;
+            convoy::run(&local, list, Some(self.state.watching.watched().collect()), true).await;
         forget_watched(&mut self.state, &local);
         let mut out = std::mem::take(&mut self.out);
         let mut reply = Reply::new(&mut out, self.state.client.resp3);

@@ -389,3 +389,27 @@ fn scripts() {
         goldenscript::run(&mut script, format!("tests/scripts/txn/{name}")).unwrap();
     }
 }
+
+#[test]
+fn fail_fast_transaction_waits_only_briefly_for_locks_and_leaders() {
+    let homes = Topology::of_leaders([NodeId(1), NodeId(2)]).view();
+    let mut transactions: Transactions<Lists> =
+        Transactions::new(NodeId(1), Incarnation(1), homes, KeyHasher::new(0), 5000);
+    // Partition 0 never grants its lock. Partition 1 is replicated, and its leader is unreachable.
+    transactions.keep(PartitionId(1), Strength { copies: 3, survives: Survives::Power });
+    let (now, mut effects) = (Now::default(), Vec::new());
+    for id in 0..2 {
+        let work = work(Mode::Interactive { may_refer: true }, &[PartitionId(id)]);
+        transactions.begin_fail_fast(ClientId(id.into()), work.clone(), now, &mut effects);
+        transactions.begin(ClientId(9), work, now, &mut effects);
+    }
+    let mut replies_at = |ms| {
+        let mut effects = Vec::new();
+        transactions.tick(Now { wall: Millis(ms), mono: ms }, &mut effects);
+        effects.iter().map(tell).filter(|line| line.starts_with("client")).collect::<Vec<_>>()
+    };
+    assert!(replies_at(249).is_empty());
+    let refused = ["client 0 Refused(Locked)", "client 1 Refused(NoLeader(PartitionId(1)))"];
+    assert_eq!(replies_at(250), refused);
+    assert!(replies_at(500).is_empty());
+}
