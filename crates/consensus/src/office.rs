@@ -119,6 +119,11 @@ impl Group {
         self.raw.raft.lead_transferee.is_some()
     }
 
+    /// Returns the shortest election timeout, in ms.
+    pub fn election_timeout_ms(&self) -> u64 {
+        self.election_ticks as u64 * self.ticks.interval_ms()
+    }
+
     /// Whether the disk has not answered for an election timeout. Counted in ticks, so that a pause
     /// of the process is no hanging disk.
     pub(crate) fn disk_hangs(&self) -> bool {

@@ -34,6 +34,11 @@ impl Ticks {
         true
     }
 
+    /// Returns the time between two ticks, in ms.
+    pub(crate) fn interval_ms(&self) -> u64 {
+        self.every
+    }
+
     /// How many ticks there were.
     pub(crate) fn count(&self) -> usize {
         self.count

@@ -26,6 +26,15 @@ impl Group {
         self.append(Entry { data, ..Entry::default() })
     }
 
+    /// Appends an empty entry and returns its position, if this replica is a serving leader. The
+    /// acknowledgements show how fast each follower writes to its disk.
+    pub fn propose_empty(&mut self) -> Option<Position> {
+        if !self.is_serving() {
+            return None;
+        }
+        self.append(Entry::default())
+    }
+
     /// Tells the replica on a node what is committed, now and not with the next entry. False if the node
     /// has none that keeps up.
     pub fn tell_commit(&mut self, node: NodeId) -> bool {

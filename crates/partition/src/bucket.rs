@@ -9,6 +9,7 @@
 //! turn: whatever arrived together is proposed together, logged together and sent together.
 
 pub mod copies;
+mod failback;
 mod in_place;
 mod leadership;
 mod nodes;

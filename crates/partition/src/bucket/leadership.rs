@@ -7,30 +7,24 @@
 //!
 //! - A node that stops hands over what it leads, to the reachable replica that lags least.
 //! - Every partition has a *preferred* leader, so that the load is spread. A leader in its place
-//!   hands over once that node has been linked for a while and has caught up, one partition of a
-//!   Bucket at a time.
+//!   hands over once that node has been linked for a while, has caught up and is healthy
+//!   ([`super::failback`]), one partition of a Bucket at a time.
 //! - When a leader's process is known to be dead, no election timeout is waited for: the replicas
 //!   take turns in standing at once, in an order that all of them know. Where it does not answer
 //!   they do so as soon as their promises to it end.
 
 use super::Bucket;
+use super::failback::Failback;
 use super::nodes::may_live;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId};
 use quorate_batch::machine::Machine;
 use quorate_cluster::topology::Placement;
-use quorate_consensus::{Group, Progress, Role};
+use quorate_consensus::{Group, Progress, ReplicaId, Role};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// For how long the preferred leader must have been linked before it is given the lead back, in ms.
 pub(crate) const DRIFT_AFTER_MS: u64 = 5_000;
-
-/// A lead that the preferred leader was given, and that is back within so many ms though it is well,
-/// is not wanted there: nodes that were told different things would hand it to and fro.
-const RETURNED_MS: u64 = 5_000;
-
-/// For how long it is not given to that life of the node again, in ms.
-const DECLINED_MS: u64 = 600_000;
 
 /// Entries that the preferred leader may lack and still count as caught up: they leave with the
 /// transfer, during which nothing is proposed.
@@ -53,12 +47,8 @@ pub(crate) struct Wishes {
     linked: BTreeMap<NodeId, (Incarnation, u64)>,
     /// Partitions whose leader is dead or suspected: which node led, and since when that is known.
     orphans: BTreeMap<PartitionId, (NodeId, u64)>,
-    /// The leaders, at the last tick, of what this node did not lead.
-    followed: BTreeMap<PartitionId, NodeId>,
-    /// When this node gave a partition to its preferred leader.
-    given: BTreeMap<PartitionId, u64>,
-    /// Partitions that their preferred leader returned: its life then, and when.
-    declined: BTreeMap<PartitionId, (Incarnation, u64)>,
+    /// The health and backoff of each partition's preferred leader, unless that is this node.
+    failbacks: BTreeMap<PartitionId, Failback>,
     /// The node stops: it leads as little as it can.
     retires: bool,
 }
@@ -71,9 +61,7 @@ impl Wishes {
             moved: BTreeMap::new(),
             linked: BTreeMap::new(),
             orphans: BTreeMap::new(),
-            followed: BTreeMap::new(),
-            given: BTreeMap::new(),
-            declined: BTreeMap::new(),
+            failbacks: BTreeMap::new(),
             retires: false,
         }
     }
@@ -118,7 +106,7 @@ impl<M: Machine> Bucket<M> {
             return false;
         }
         self.wishes.moved.insert(id, node);
-        self.wishes.declined.remove(&id);
+        self.wishes.failbacks.remove(&id);
         let Some(Some(partition)) = self.partitions.get_mut(id.index()) else { return false };
         let Some(journal) = partition.journal_mut() else { return false };
         let group = journal.group_mut();
@@ -138,47 +126,56 @@ impl<M: Machine> Bucket<M> {
     /// Gives a partition back to the leader it is meant to have, one at a time.
     pub(super) fn drift_back(&mut self, now: Now) {
         self.note_links(now.mono);
-        self.note_leaders(now.mono);
         let transfers = |one: &super::Partition<M>| {
             one.journal().is_some_and(|journal| journal.group().is_transferring())
         };
-        if self.wishes.retires || self.partitions().any(transfers) {
-            return;
-        }
+        let mut may_transfer = !self.wishes.retires && !self.partitions().any(transfers);
         for id in self.wishes.placement.partitions() {
-            let (index, Some(preferred)) = (id.index(), self.wishes.preferred(id)) else {
+            let Some(target) = self.failback_target(id, now.mono).filter(|_| may_transfer) else {
                 continue;
             };
-            let steady = self
-                .wishes
-                .linked
-                .get(&preferred)
-                .is_some_and(|(_, since)| since.saturating_add(DRIFT_AFTER_MS) <= now.mono);
-            let life = self.neighbours.lives.get(&preferred).copied();
-            let declined = self.wishes.declined.get(&id).is_some_and(|(then, since)| {
-                life == Some(*then) && now.mono < since.saturating_add(DECLINED_MS)
-            });
-            let may = steady && !declined;
-            let Some(Some(partition)) = self.partitions.get_mut(index).filter(|_| may) else {
-                continue;
-            };
-            let Some(journal) = partition.journal_mut().filter(|journal| journal.leads()) else {
-                continue;
-            };
-            let group = journal.group_mut();
-            let (last, generations) = (group.last_index(), &self.generations);
-            let caught_up = |one: &Progress| {
-                one.id.node() == preferred
-                    && may_live(generations, id, one.id)
-                    && one.is_active
-                    && one.matched.saturating_add(DRIFT_LAG_MAX) >= last
-            };
-            if heir(group, caught_up).is_some_and(|heir| journal.transfer(heir.id)) {
-                self.wishes.given.insert(id, now.mono);
+            let partition = self.partitions.get_mut(id.index()).and_then(Option::as_mut);
+            if let Some(journal) = partition.and_then(super::Partition::journal_mut)
+                && let Some(failback) = self.wishes.failbacks.get_mut(&id)
+                && journal.transfer(target)
+            {
+                failback.transfer_began(now.mono);
                 self.touch(id);
-                return;
+                may_transfer = false;
             }
         }
+    }
+
+    /// Updates the partition's [`Failback`]. Returns the preferred leader's replica if this node
+    /// leads the partition and a transfer is due.
+    fn failback_target(&mut self, id: PartitionId, mono: u64) -> Option<ReplicaId> {
+        let partition = self.partitions.get_mut(id.index())?.as_mut()?;
+        let preferred = self.wishes.preferred(id).filter(|node| *node != partition.node())?;
+        let incarnation = *self.neighbours.lives.get(&preferred)?;
+        let journal = partition.journal_mut()?;
+        let (leads, group) = (journal.leads(), journal.group_mut());
+
+        let fresh = || Failback::new(preferred, incarnation);
+        let failback = self.wishes.failbacks.entry(id).or_insert_with(fresh);
+        if !failback.describes(preferred, incarnation) {
+            *failback = fresh();
+        }
+        failback.observe_leader(group, !self.neighbours.is_away(preferred), mono);
+
+        let linked = self.wishes.linked.get(&preferred);
+        let steady = linked.is_some_and(|(_, since)| since.saturating_add(DRIFT_AFTER_MS) <= mono);
+        let is_preferred =
+            |one: &Progress| one.id.node() == preferred && may_live(&self.generations, id, one.id);
+        let Some(target) = heir(group, is_preferred).filter(|_| leads && steady) else {
+            failback.stop_probing();
+            return None;
+        };
+        if failback.probe(group, target.matched, mono) {
+            self.touch(id);
+            return None;
+        }
+        let caught_up = target.matched.saturating_add(DRIFT_LAG_MAX) >= group.last_index();
+        (target.is_active && caught_up && failback.is_due(mono)).then_some(target.id)
     }
 
     /// Notes since when each node has been linked, as far as ticks tell.
@@ -189,30 +186,6 @@ impl<M: Machine> Bucket<M> {
             .retain(|node, (life, _)| !neighbours.is_away(*node) && lives.get(node) == Some(life));
         for (node, life) in lives.iter().filter(|(node, _)| !neighbours.is_away(**node)) {
             linked.entry(*node).or_insert((*life, mono));
-        }
-    }
-
-    /// Notes what is led here again, soon after it was given to its preferred leader, which is well.
-    fn note_leaders(&mut self, mono: u64) {
-        let Wishes { placement, moved, followed, given, declined, .. } = &mut self.wishes;
-        let preferred = |id| moved.get(&id).copied().or_else(|| placement.preferred(id));
-        given.retain(|_, since| mono < since.saturating_add(RETURNED_MS));
-        for (index, partition) in self.partitions.iter().enumerate() {
-            let Some(journal) = partition.as_ref().and_then(|one| one.journal()) else { continue };
-            let id = PartitionId(index as u16);
-            if !journal.leads() {
-                let leader = journal.group().leader();
-                leader.and_then(|leader| followed.insert(id, leader.node()));
-                continue;
-            }
-            let Some(former) = followed.remove(&id) else { continue };
-            let life = self.neighbours.lives.get(&former).copied();
-            if let Some(life) = life.filter(|_| !self.neighbours.is_away(former))
-                && preferred(id) == Some(former)
-                && given.remove(&id).is_some()
-            {
-                declined.insert(id, (life, mono));
-            }
         }
     }
 

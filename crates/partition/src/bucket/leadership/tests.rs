@@ -1,13 +1,15 @@
-//! Three Buckets with replicas of the same partitions, whose messages and syncs are prompt.
+//! Three Buckets with replicas of the same partitions, whose messages are prompt. So are their
+//! syncs, unless a test slows a disk down.
 
 use super::*;
 use crate::Partition;
 use crate::bucket::Outbox;
+use crate::bucket::failback::{BACKOFF_MS_MIN, STABLE_MS};
 use crate::replica::Replica;
 use quorate_base::ids::Millis;
 use quorate_cluster::topology::Topology;
 use quorate_commands::Redis;
-use quorate_consensus::{Recovered, ReplicaId, Setup};
+use quorate_consensus::{Recovered, Setup};
 use quorate_store::tables::KeyHasher;
 
 const PARTITIONS: u16 = 6;
@@ -17,6 +19,10 @@ struct Cluster {
     /// It hears no other node.
     deaf: Option<NodeId>,
     buckets: BTreeMap<NodeId, Bucket<Redis>>,
+    /// How long a sync takes on each node, in ms. The default is 0.
+    sync_ms: BTreeMap<NodeId, u64>,
+    /// The syncs in progress: node, start time, partition and persist number.
+    syncs: Vec<(NodeId, u64, PartitionId, u64)>,
 }
 
 fn nodes() -> impl Iterator<Item = NodeId> {
@@ -44,7 +50,13 @@ fn bucket(node: NodeId, life: Incarnation, mono: u64) -> Bucket<Redis> {
 impl Cluster {
     fn formed() -> Cluster {
         let start = |node| (node, bucket(node, Incarnation(1), 0));
-        let mut cluster = Cluster { mono: 0, deaf: None, buckets: nodes().map(start).collect() };
+        let mut cluster = Cluster {
+            mono: 0,
+            deaf: None,
+            buckets: nodes().map(start).collect(),
+            sync_ms: BTreeMap::new(),
+            syncs: Vec::new(),
+        };
         for one in nodes() {
             nodes().filter(|other| *other != one).for_each(|other| cluster.link(one, other));
         }
@@ -94,13 +106,20 @@ impl Cluster {
         let now = self.now();
         loop {
             let mut sent = Vec::new();
-            for bucket in self.buckets.values_mut() {
+            for (&node, bucket) in &mut self.buckets {
                 let mut out = Outbox::default();
                 bucket.flush(now, &mut out);
                 assert_eq!(out.fatal, None);
-                let persisted = out.persists.len();
-                for (id, persist) in out.persists {
-                    bucket.persisted(id, persist.number);
+                let begun = out.persists.iter();
+                self.syncs.extend(begun.map(|(id, persist)| (node, now.mono, *id, persist.number)));
+                let sync_ms = self.sync_ms.get(&node).copied().unwrap_or(0);
+                let done = self.syncs.extract_if(.., |(on, started, ..)| {
+                    *on == node && *started + sync_ms <= now.mono
+                });
+                let mut persisted = 0;
+                for (.., id, number) in done {
+                    bucket.persisted(id, number);
+                    persisted += 1;
                 }
                 sent.push((out.raft, persisted));
             }
@@ -135,6 +154,38 @@ impl Cluster {
         if let Some(bucket) = self.buckets.get_mut(&one) {
             bucket.node_suspected(other, now, &mut Outbox::default());
         }
+    }
+
+    /// Returns the term of each partition, as node 1 knows it.
+    fn terms(&self) -> Vec<u64> {
+        self.buckets[&NodeId(1)].partitions().map(|one| one.term().0).collect()
+    }
+
+    /// Hangs node 3's disk and writes to its partitions, so that it gives them up.
+    fn hang_disk(&mut self) {
+        self.sync_ms.insert(NodeId(3), u64::from(u32::MAX));
+        let bucket = self.buckets.get_mut(&NodeId(3)).unwrap();
+        for id in [4, 5].map(PartitionId) {
+            let journal = bucket.partition_mut(id).unwrap().journal_mut().unwrap();
+            journal.group_mut().propose_empty().unwrap();
+            bucket.touch(id);
+        }
+        self.run(1_500);
+        assert_eq!(self.led()[2], 0);
+    }
+
+    /// Repairs all disks, and returns the time until node 3 leads a partition again, in ms.
+    fn repair_disks(&mut self) -> u64 {
+        self.sync_ms.clear();
+        let start = self.mono;
+        while self.led()[2] == 0 {
+            assert!(self.mono < start + 100_000, "node 3 never leads again");
+            self.run(100);
+        }
+        let waited = self.mono - start;
+        self.run(2_000);
+        assert_eq!(self.led(), [2, 2, 2]);
+        waited
     }
 
     /// It was not dead after all.
@@ -287,4 +338,67 @@ fn a_leader_that_hears_nobody_resigns() {
     cluster.run(2 * TURN_MS);
     let led = cluster.led();
     assert_eq!((led[0], led[1] + led[2]), (0, 6), "who hears it keeps no promise to it");
+}
+
+#[test]
+fn node_with_a_slow_disk_does_not_regain_leadership() {
+    let mut cluster = Cluster::formed();
+    cluster.run(DRIFT_AFTER_MS);
+    cluster.hang_disk();
+    let terms = cluster.terms();
+    cluster.sync_ms.insert(NodeId(3), 400);
+    cluster.run(3 * BACKOFF_MS_MIN);
+    assert_eq!(cluster.terms(), terms);
+
+    // Healthy periods that are shorter than the backoff do not add up.
+    for sync_ms in [0, 400].repeat(4) {
+        cluster.sync_ms.insert(NodeId(3), sync_ms);
+        cluster.run(BACKOFF_MS_MIN / 2);
+    }
+    assert_eq!(cluster.terms(), terms);
+    cluster.repair_disks();
+}
+
+/// A transfer blocks writes for an election timeout if its target does not take over.
+#[test]
+fn no_transfer_begins_while_the_preferred_disk_hangs() {
+    let mut cluster = Cluster::formed();
+    cluster.hang_disk();
+    for _ in 0..200 {
+        cluster.run(100);
+        let mut partitions = cluster.buckets.values().flat_map(Bucket::partitions);
+        assert!(!partitions.any(|one| one.journal().unwrap().group().is_transferring()));
+    }
+}
+
+#[test]
+fn backoff_doubles_with_each_failure_and_resets_after_stable_leadership() {
+    let mut cluster = Cluster::formed();
+    cluster.run(DRIFT_AFTER_MS);
+    for (stable_ms, factor) in [(0, 1), (0, 2), (0, 4), (STABLE_MS, 1)] {
+        cluster.run(stable_ms);
+        cluster.hang_disk();
+        let (waited, backoff) = (cluster.repair_disks(), factor * BACKOFF_MS_MIN);
+        assert!((backoff..backoff + 3_000).contains(&waited), "{waited} ms, not {backoff} ms");
+    }
+}
+
+#[test]
+fn restart_clears_the_backoff() {
+    let mut cluster = Cluster::formed();
+    cluster.hang_disk();
+    for node in [1, 2].map(NodeId) {
+        let bucket = cluster.buckets.get_mut(&node).unwrap();
+        bucket.node_up(NodeId(3), Incarnation(2), &mut Outbox::default());
+    }
+    assert!(cluster.repair_disks() < DRIFT_AFTER_MS + 1_000);
+}
+
+#[test]
+fn equally_slow_disks_do_not_prevent_balancing() {
+    let mut cluster = Cluster::formed();
+    cluster.hang_disk();
+    cluster.sync_ms = nodes().map(|node| (node, 250)).collect();
+    cluster.run(DRIFT_AFTER_MS + 2 * BACKOFF_MS_MIN);
+    assert_eq!(cluster.led(), [2, 2, 2]);
 }
