@@ -46,7 +46,7 @@ use crate::metrics::Counters;
 use crate::net::credentials::LatestCredentials;
 use actix::Addr;
 use quorate_acl::users::Users;
-use quorate_base::ids::{Millis, Now, PartitionId};
+use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
 use quorate_cluster::barrier::Standing;
 use quorate_cluster::slots::Atlas;
 use quorate_commands::argv::{Argv, ArgvBuf};
@@ -55,7 +55,7 @@ use quorate_commands::facts::Facts;
 use quorate_commands::node_query::{NodeAnswer, Question};
 use quorate_commands::settings::Settings;
 use quorate_commands::spec::{STREAM_BLOCKS, Spec};
-use quorate_config::Limits;
+use quorate_config::{Config, Durability, Limits, Node, Service};
 use quorate_scripting::ScriptLimits;
 use quorate_store::stream::BlockSize;
 use quorate_store::tables::KeyHasher;
@@ -75,6 +75,8 @@ pub struct Setup {
     pub hasher: KeyHasher,
     /// What clients may do.
     pub limits: Limits,
+    /// The values that `CONFIG GET` returns at startup.
+    pub settings: Settings,
     /// The wall clock and the monotonic one.
     pub clock: fn() -> Now,
     /// What they said when the node began.
@@ -191,7 +193,7 @@ impl Local {
         let now = Cell::new(setup.steady());
         let anchor = Cell::new((Instant::now(), wall.0.saturating_mul(1000)));
         let missing = book.peers.keys().copied().collect();
-        let settings = settings(&setup.limits);
+        let settings = setup.settings.clone();
         let thresholds = Thresholds::of(&settings, &setup.limits);
         let mail = Mail::new(&book, own, &setup);
         mail.unread.set(unread_limit(&settings));
@@ -463,8 +465,19 @@ fn unread_limit(settings: &Settings) -> UnreadLimit {
 }
 
 /// The settings that a node begins with.
-fn settings(limits: &Limits) -> Settings {
-    let mut settings = Settings::default();
+pub(super) fn settings(config: &Config, node: &Node) -> Settings {
+    let (mut settings, limits) = (Settings::default(), &config.limits);
+    // Like INFO, these describe table 0.
+    let (appendonly, appendfsync) = match config.table(TableIndex::default()).class.durability {
+        Durability::Sync => ("yes", "always"),
+        Durability::Interval => ("yes", "everysec"),
+        Durability::None => ("no", "everysec"),
+    };
+    settings.begin("appendonly", appendonly.to_owned());
+    settings.begin("appendfsync", appendfsync.to_owned());
+    settings.begin("bind", config.bind(node, Service::Client).0);
+    settings.begin("port", node.client.to_string());
+    settings.begin("dir", config.data_of(node.id).display().to_string());
     settings.begin("maxclients", limits.connections.to_string());
     settings.limit_clients(limits.connections_max);
     settings.begin("maxmemory", limits.memory.to_string());

@@ -3,7 +3,7 @@
 mod doors;
 mod start;
 
-pub use self::start::start;
+pub use self::start::{check, start};
 
 use crate::actors::book::Book;
 use crate::actors::bucket;

@@ -77,7 +77,7 @@ fn open_as_it_is(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Re
     let owner = owner(config, node);
     let mut directory =
         Directory::open(RealDisk, &config.data_of(node), owner.clone(), &layout(config))?;
-    let placement = Arc::new(stored_placement(config, node, &directory)?);
+    let placement = Arc::new(stored_placement(config, node, directory.placement())?);
     let snapshots = Snapshots::open(RealDisk, &directory.snapshots_dir())?;
     let latest = choose(config, &snapshots)?;
     let timing = config.replication;
@@ -212,6 +212,18 @@ pub fn open_record(
     Ok((directory, life))
 }
 
+/// Checks that the node's data directory matches the configuration, without changing it. Returns
+/// whether a running node has locked the directory.
+///
+/// # Errors
+/// The errors of [`open`] that do not require reading the log or the snapshots.
+pub fn check(config: &Config, node: NodeId) -> Result<bool> {
+    let path = config.data_of(node);
+    let found = Directory::inspect(&RealDisk, &path, owner(config, node), &layout(config))?;
+    stored_placement(config, node, found.placement.as_deref())?;
+    Ok(found.is_in_use)
+}
+
 /// How a new cluster is placed.
 pub fn new_placement(config: &Config) -> Placement {
     let partitions = (0..config.groups()).map(PartitionId);
@@ -229,8 +241,8 @@ fn layout(config: &Config) -> Vec<(&'static str, String)> {
 }
 
 /// The placement that a data directory knows.
-fn stored_placement(config: &Config, node: NodeId, directory: &Directory) -> Result<Placement> {
-    let Some(stored) = directory.placement() else { return Ok(new_placement(config)) };
+fn stored_placement(config: &Config, node: NodeId, stored: Option<&str>) -> Result<Placement> {
+    let Some(stored) = stored else { return Ok(new_placement(config)) };
     let wrong = |why: String| {
         let dir = config.data_of(node);
         Error::Directory(format!(
@@ -414,8 +426,8 @@ impl Found {
             let seconds = self.begun.elapsed().as_secs_f64();
             log::info!(
                 target: "log",
-                "recovered {items} items of {partitions} partitions and {records} log records in \
-                 {seconds:.1} s{torn}"
+                "read {partitions} partitions in {seconds:.1} s: {records} log records to replay, on \
+                 top of {items} keys from snapshots{torn}"
             );
         }
     }

@@ -84,8 +84,7 @@ impl UserStore {
         clock: fn() -> Now,
         disk: ArbiterHandle,
     ) -> Result<UserStore> {
-        let known = private::read_sealed(&config.data_of(node).join(FILE), Users::parse)?
-            .unwrap_or_default();
+        let known = UserStore::read(&config, node)?;
         let others = config.nodes().iter().map(|other| other.id).filter(|other| *other != node);
         let mut store = UserStore {
             lease: UsersLease::new(others, known.revision()),
@@ -104,6 +103,15 @@ impl UserStore {
         };
         store.know(known);
         Ok(store)
+    }
+
+    /// Reads the users from the node's data directory.
+    ///
+    /// # Errors
+    /// When the file is damaged.
+    pub fn read(config: &Config, node: NodeId) -> Result<Users> {
+        let file = config.data_of(node).join(FILE);
+        Ok(private::read_sealed(&file, Users::parse)?.unwrap_or_default())
     }
 
     /// The users that the node obeys.

@@ -1,16 +1,17 @@
 //! `--role node`: one node of a cluster, in the foreground.
 
-use super::protection;
 use super::run::{LOST, run as run_nodes};
+use super::{descriptors, protection};
+use crate::actors::node;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use log::LevelFilter;
-use quorate_base::error::Error;
+use quorate_base::error::{Error, Result};
 use quorate_base::ids::NodeId;
 use quorate_config::{ARBITERS_MAX, Config};
 use quorate_sys::clock::wall_clock;
 use quorate_tools::output;
 use quorate_tools::output::report;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 /// One node of the cluster that a cluster.yaml describes, in the foreground
@@ -26,7 +27,7 @@ struct One {
     /// Keep the data here, in DIR/node-ID, instead of where the file says
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Say whether the file is sound, with --id that node's certificates too, and start nothing
+    /// Validate the file and exit; with --id, also that node's certificates, ports and data directory
     #[arg(long)]
     check: bool,
     /// Threads that serve, instead of what the file says
@@ -62,7 +63,7 @@ pub(crate) fn run(matches: &ArgMatches) -> ExitCode {
     }
 }
 
-fn serve(options: &One) -> quorate_base::error::Result<()> {
+fn serve(options: &One) -> Result<()> {
     let mut config = Config::load(&options.config)?;
     if let Some(id) = options.id
         && config.node(NodeId(id)).is_none()
@@ -71,24 +72,6 @@ fn serve(options: &One) -> quorate_base::error::Result<()> {
         let (file, known) = (options.config.display(), known.join(", "));
         return Err(Error::Arguments(format!("--id {id}: {file} has nodes {known}")));
     }
-    if options.check {
-        let users = config.security.users()?;
-        match options.id.and_then(|id| config.node(NodeId(id))) {
-            Some(node) => drop(protection::read(&config, node)?),
-            None => {
-                config.nodes().iter().try_for_each(|node| config.check_protection(node, &users))?
-            }
-        }
-        config.security.warnings().iter().for_each(|warning| output::complain(warning));
-        let (file, nodes) = (options.config.display(), config.nodes().len());
-        let (cluster, partitions) = (config.cluster(), config.partitions());
-        let sizes = format!("{nodes} nodes, {partitions} partitions");
-        return output::print_line(&format!("{file}: cluster '{cluster}', {sizes}: sound"))
-            .map_err(|cause| Error::Io(output::NOT_WRITTEN.into(), cause));
-    }
-    let Some(id) = options.id.map(NodeId) else {
-        return Err(Error::Arguments("--id is missing: which of the file's nodes?".into()));
-    };
     if let Some(arbiters) = options.arbiters {
         config.arbiters = usize::from(arbiters);
     }
@@ -96,10 +79,47 @@ fn serve(options: &One) -> quorate_base::error::Result<()> {
         config.data = data.clone();
     }
     config.skip_unreadable_keys = options.skip_unreadable_keys;
+    if options.check {
+        return check(options, config);
+    }
+    let Some(id) = options.id.map(NodeId) else {
+        return Err(Error::Arguments("--id is missing: which of the file's nodes?".into()));
+    };
     let level = options.log_level.unwrap_or(config.log_level);
     quorate_logging::init(level, wall_clock).map_err(Error::Arguments)?;
     run_nodes(config, &[id], |_, took| {
         // The cluster is formed. Whether a majority is there shows only once partitions are led.
         log::info!(target: "node", "node {id} is ready after {took} ms, serves what has a leader");
     })
+}
+
+/// Implements `--check`. With `--id`, it runs the checks of that node's startup.
+fn check(options: &One, mut config: Config) -> Result<()> {
+    let verdict = match options.id.and_then(|id| config.node(NodeId(id))).cloned() {
+        Some(own) => {
+            protection::read(&config, &own)?;
+            descriptors::fit(&mut config, 1)?;
+            actix_rt::System::new().block_on(node::check(&config, &own))?;
+            check_writable(&config.data_of(own.id))?;
+            format!("valid for node {} on this machine", own.id)
+        }
+        None => {
+            let users = config.security.users()?;
+            config.nodes().iter().try_for_each(|node| config.check_protection(node, &users))?;
+            "valid; add --id to check a node's certificates, ports and data directory".to_owned()
+        }
+    };
+    config.security.warnings().iter().for_each(|warning| output::complain(warning));
+    let (file, nodes) = (options.config.display(), config.nodes().len());
+    let (cluster, partitions) = (config.cluster(), config.partitions());
+    let sizes = format!("{nodes} nodes, {partitions} partitions");
+    output::print_line(&format!("{file}: cluster '{cluster}', {sizes}: {verdict}"))
+        .map_err(|cause| Error::Io(output::NOT_WRITTEN.into(), cause))
+}
+
+/// Checks that files can be created in `dir`, or in its nearest ancestor if it does not exist yet.
+fn check_writable(dir: &Path) -> Result<()> {
+    let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    let problem = format!("cannot write to the data directory {}", dir.display());
+    tempfile::tempfile_in(existing).map(drop).map_err(|cause| Error::Io(problem, cause))
 }

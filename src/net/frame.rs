@@ -286,6 +286,7 @@ mod tests {
             formed: false,
             seen: LastSeen { life: Incarnation(8), generation: 2 },
             nonce: 0,
+            settings: Vec::new(),
         };
         vec![Packet::Hello(hello), Packet::Ready, Packet::Pong(3)]
     }

@@ -283,6 +283,47 @@ fn a_role_whose_output_is_full_says_so() {
     }
 }
 
+#[test]
+fn check_rejects_what_a_start_rejects() {
+    let mut cluster = Cluster::new(1);
+    cluster.start_all();
+    let (valid, http) = (cluster.yaml(cluster.name(), 12), cluster.ports(1).http);
+    let file = cluster.write("checked.yaml", "");
+    let node = |text: &str, more: &[&str]| {
+        fs::write(&file, text).unwrap();
+        run(&[&["node", "--id", "1", "--config", file.to_str().unwrap()], more].concat())
+    };
+    assert_eq!(node(&valid, &["--check"]).0, Some(0), "a running node holds its own ports");
+    cluster.kill(1);
+    assert_eq!(node(&valid, &["--check"]).0, Some(0));
+
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let taken = format!("http: {}", taken.local_addr().unwrap().port());
+    for text in [
+        cluster.yaml(cluster.name(), 6),
+        cluster.yaml("another", 12),
+        format!("{valid}tables: [{{ index: 1, durability: none }}]\n"),
+        format!("{valid}bind: 192.0.2.1\ninsecure: true\n"),
+        valid.replace(&format!("http: {http}"), &taken),
+    ] {
+        let ((code, _, checked), started) = (node(&text, &["--check"]), node(&text, &[]));
+        assert!(code != Some(0) && code == started.0, "{text}{checked}");
+        assert!(started.2.contains(&checked), "{checked}{}", started.2);
+    }
+    assert_eq!(node(&valid, &["--check", "--data", "/proc/none"]).0, Some(1));
+}
+
+#[test]
+fn compose_file_mounts_only_the_nodes_own_private_key() {
+    let compose = include_str!("../../deploy/compose.yaml");
+    for (id, service) in (1..).zip(compose.split("\n  quorate-").skip(1)) {
+        let mounts = service.lines().filter_map(|line| line.trim().strip_prefix("- ./"));
+        let files: Vec<&str> = mounts.filter_map(|mount| mount.split(':').next()).collect();
+        let [cert, key] = ["crt", "key"].map(|kind| format!("certs/node-{id}.{kind}"));
+        assert_eq!(files, ["cluster.yaml", "admin.pass", "certs/ca.crt", &cert, &key]);
+    }
+}
+
 /// A file that never ends, one that is too long, and one that is no text.
 #[test]
 fn what_cannot_be_a_configuration_is_not_read() {

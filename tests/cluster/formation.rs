@@ -157,8 +157,8 @@ fn a_node_of_another_cluster_is_refused_and_both_say_why() {
 fn a_node_with_other_partitions_is_refused_and_both_say_why() {
     strangers_are_refused(
         |cluster| cluster.yaml(cluster.name(), 24),
-        &["refuse", "cluster.yaml"],
-        &["refuse", "cluster.yaml"],
+        &["refuse", "cluster.yaml differs in partitions", "'24' on node 3", "'12' on node"],
+        &["refuse", "cluster.yaml differs in partitions", "'24' on node 3", "'12' on node"],
     );
 }
 

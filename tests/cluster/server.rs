@@ -216,11 +216,14 @@ fn settings_are_the_nodes_and_of_all_its_arbiters() {
     let mut late = dial(cluster.ports(1).client);
     assert_eq!(read_to_end(&mut late), "-ERR max number of clients reached\r\n");
     assert!(figure(&mut all[1], "rejected_connections") >= Some(1));
+    assert_eq!(all[0].say("CONFIG SET appendonly yes appendfsync always"), "OK");
     assert_eq!(
-        all[0].say("CONFIG SET appendonly yes"),
-        "-ERR CONFIG SET failed (possibly related to argument 'appendonly') - nothing is written \
-         to disk"
+        all[0].say("CONFIG SET appendonly no"),
+        "-ERR CONFIG SET failed (possibly related to argument 'appendonly') - persistence is set \
+         per table by `durability` in cluster.yaml"
     );
+    let port = cluster.ports(1).client;
+    assert_eq!(all[0].say("CONFIG GET port"), format!(r#"["port" "{port}"]"#));
     // A word that is longer than what is set now.
     assert_eq!(all[0].say("CONFIG SET proto-max-bulk-len 1048576"), "OK");
     let long = "x".repeat((1 << 20) + 1);
@@ -762,7 +765,8 @@ fn a_peer_that_goes_on_with_nonsense_is_cut_off_with_a_reason() {
         let own = Hello { node: NodeId(2), ..hello };
         dialled.write_all(&framed(&Packet::Hello(own.clone()))).unwrap();
         let mut stream = peer(&cluster, &framed(&Packet::Hello(own)));
-        assert!(matches!(read_packet(&mut stream), Packet::Hello(_)));
+        let Packet::Hello(answer) = read_packet(&mut stream) else { panic!("an introduction") };
+        assert!(answer.settings.is_empty(), "an unverified dialler receives no settings");
         // What was said to the address of node 2 alone proves that we are it.
         stream.write_all(&framed(&Packet::Claim(nonce))).unwrap();
         let links = |log: &str| log.matches("linked with node 2").count();

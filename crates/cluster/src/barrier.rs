@@ -45,6 +45,10 @@ pub struct Hello {
     /// that the cluster's file names ([`crate::link`]); 0 in an answer to a dial.
     #[serde(default)]
     pub nonce: u64,
+    /// The field names and values behind `digest`, to explain a mismatch in the receiver's log.
+    /// They are sent only to a peer's configured address, never in the answer to a dial.
+    #[serde(default)]
+    pub settings: Vec<(String, String)>,
 }
 
 impl Hello {
@@ -73,22 +77,45 @@ impl Hello {
         if other.cluster != self.cluster {
             return Err(format!(
                 "node {} belongs to cluster '{}', node {} to cluster '{}'",
-                other.node, other.cluster, self.node, self.cluster
+                other.node,
+                printable(&other.cluster),
+                self.node,
+                self.cluster
             ));
         }
         if other.node == self.node {
             return Err(format!("two processes say they are node {}", self.node));
         }
         if other.digest != self.digest {
-            return Err(format!(
-                "nodes {} and {} differ in what the cluster is (digests {:016x} and {:016x}): in \
-                 their cluster.yaml files the nodes, ports, partitions or tables, or in their data \
-                 directories the layout.placement",
-                other.node, self.node, other.digest, self.digest
-            ));
+            return Err(self.describe_mismatch(other));
         }
         Ok(())
     }
+
+    /// Names the first setting that differs, with both values.
+    fn describe_mismatch(&self, other: &Hello) -> String {
+        let (here, there) = (self.node, other.node);
+        for (field, ours) in &self.settings {
+            let theirs = other.settings.iter().find(|(name, _)| name == field);
+            if let Some((_, theirs)) = theirs.filter(|(_, theirs)| theirs != ours) {
+                return format!(
+                    "cluster.yaml differs in {field}: '{}' on node {there}, '{ours}' on node {here}; \
+                     use the same file on all nodes",
+                    printable(theirs)
+                );
+            }
+        }
+        format!(
+            "nodes {there} and {here} place partitions differently: compare layout.placement in the \
+             file `identity` of their data directories"
+        )
+    }
+}
+
+/// Escapes and truncates text from another process, so that it cannot forge or flood log lines.
+fn printable(text: &str) -> String {
+    const CHARS_MAX: usize = 256;
+    text.chars().take(CHARS_MAX).flat_map(char::escape_debug).collect()
 }
 
 /// Whether a node may serve.
@@ -231,6 +258,7 @@ mod tests {
             unsound: Vec::new(),
             seen: LastSeen::default(),
             nonce: 0,
+            settings: vec![("partitions".into(), "12".into())],
         }
     }
 
@@ -278,6 +306,7 @@ mod tests {
                     other.version = args.key("version", other.version)?;
                     other.cluster = args.key("cluster", other.cluster)?;
                     other.digest = args.key("digest", other.digest)?;
+                    other.settings[0].1 = args.key("partitions", "12".to_owned())?;
                     match self.barrier()?.hello().judge(&other) {
                         Ok(()) => writeln!(told, "accepted")?,
                         Err(why) => writeln!(told, "refused: {why}")?,

@@ -24,7 +24,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.0.0", "Tries things out: SLEEP holds the connection up, SET-ACTIVE-EXPIRE says whether expired keys are removed by themselves.",
             "SLEEP seconds | SET-ACTIVE-EXPIRE 0 | 1") },
     Spec { name: "lastsave", arity: 1, flags: LOADING | STALE | FAST | ADMINISTRATION, keys: NO_KEYS, run: Run::Session(lastsave),
-        doc: doc("1.0.0", "Tells when the node started: nothing is saved.", "") },
+        doc: doc("1.0.0", "Returns the node's start time. Writes are logged continuously, so there is no last save.", "") },
     Spec { name: "memory", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: MEMORY, bare: None },
         doc: doc("4.0.0", "Holds the commands on memory.", "") },
     Spec { name: "monitor", arity: 1, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(monitor),

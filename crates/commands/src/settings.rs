@@ -44,7 +44,9 @@ use SettingKind::{
 };
 
 const INT: i64 = i32::MAX as i64;
-const NO_DISK: &str = "nothing is written to disk";
+const DURABILITY: &str = "persistence is set per table by `durability` in cluster.yaml";
+const NO_RDB: &str =
+    "there are no RDB files: set `durability` in cluster.yaml, or run admin backup";
 const NO_REPLICAS: &str = "there are no replicas of Redis's kind";
 const NO_EVICTION: &str = "keys are not evicted";
 const IN_FILE: &str = "it is set in cluster.yaml";
@@ -71,8 +73,8 @@ const ROWS: &[(&str, &str, SettingKind)] = &[
     ("acllog-max-len", "128", UpTo(&Number(0, i64::MAX), 10_000)),
     ("activedefrag", "no", Fixed("there is nothing to defragment", &Switch)),
     ("activerehashing", "yes", Switch),
-    ("appendfsync", "everysec", Fixed(NO_DISK, &Word(&["everysec", "always", "no"]))),
-    ("appendonly", "no", Fixed(NO_DISK, &Switch)),
+    ("appendfsync", "everysec", Fixed(DURABILITY, &Word(&["everysec", "always", "no"]))),
+    ("appendonly", "no", Fixed(DURABILITY, &Switch)),
     ("bind", "", Immutable),
     ("busy-reply-threshold", "5000", Number(0, i64::MAX)),
     (
@@ -83,8 +85,8 @@ const ROWS: &[(&str, &str, SettingKind)] = &[
     ("client-query-buffer-limit", "1073741824", UpTo(&Bytes(1 << 20, i64::MAX), 1 << 30)),
     ("cluster-enabled", "no", Immutable),
     ("databases", "16", Immutable),
-    ("dbfilename", "dump.rdb", Fixed(NO_DISK, &Text)),
-    ("dir", "", Fixed(NO_DISK, &Text)),
+    ("dbfilename", "dump.rdb", Fixed(NO_RDB, &Text)),
+    ("dir", "", Fixed(IN_FILE, &Text)),
     ("dynamic-hz", "yes", Switch),
     ("hash-max-listpack-entries", "512", Number(0, i64::MAX)),
     ("hash-max-listpack-value", "64", Bytes(0, i64::MAX)),
@@ -120,11 +122,11 @@ const ROWS: &[(&str, &str, SettingKind)] = &[
     ("replica-read-only", "yes", Fixed(NO_REPLICAS, &Switch)),
     ("replicaof", "", Immutable),
     (REQUIREPASS, "", Text),
-    ("save", "", Fixed(NO_DISK, &Saves)),
+    ("save", "", Fixed(NO_RDB, &Saves)),
     ("set-max-intset-entries", "512", Number(0, i64::MAX)),
     ("slowlog-log-slower-than", "10000", Number(-1, i64::MAX)),
     ("slowlog-max-len", "128", UpTo(&Number(0, i64::MAX), SLOW_LEN_MAX)),
-    ("stop-writes-on-bgsave-error", "no", Fixed(NO_DISK, &Switch)),
+    ("stop-writes-on-bgsave-error", "no", Fixed(NO_RDB, &Switch)),
     ("stream-node-max-bytes", "4096", Bytes(0, i64::MAX)),
     ("stream-node-max-entries", "100", Number(0, i64::MAX)),
     ("tcp-keepalive", "0", Fixed("quiet connections are not probed", &Number(0, INT))),
@@ -480,8 +482,8 @@ mod tests {
     #[test]
     fn what_would_be_a_promise_is_refused() {
         for (name, value, why) in [
-            ("appendonly", "yes", "nothing is written to disk"),
-            ("save", "900 1", "nothing is written to disk"),
+            ("appendonly", "yes", DURABILITY),
+            ("save", "900 1", NO_RDB),
             ("maxmemory-policy", "allkeys-lru", "keys are not evicted"),
             ("port", "1", "can't set immutable config"),
             ("maxclients", "many", "argument couldn't be parsed into an integer"),

@@ -286,24 +286,46 @@ impl Config {
         fnv1a(format!("hash seed of {}", self.cluster).as_bytes())
     }
 
-    /// Sums up what nodes must agree on to form a cluster.
+    /// Returns the settings that all nodes must agree on, as pairs of field name and value.
     ///
-    /// Part of the protocol between nodes, so it hashes a text that is written out here rather than
-    /// whatever a derive makes of the types.
-    /// `placement` is the text of which nodes hold what.
-    pub fn digest(&self, placement: &str) -> u64 {
-        let mut text = format!("partitions={}\nplacement={placement}\n", self.partitions);
-        for Node { id, host, client, peer, http, .. } in &self.nodes {
-            // Writing to a string cannot fail.
-            let _ = writeln!(text, "node={id},{host},{client},{peer},{http}");
-        }
-        for Table { index, class, conflict, read, write, .. } in &self.tables {
-            let _ = writeln!(text, "table={index},{class}");
-            if class.is_eventual() {
-                let _ = writeln!(text, "copies={},{read},{write}", conflict.name());
+    /// The text is part of the peer protocol.
+    pub fn shared_settings(&self) -> Vec<(String, String)> {
+        let mut settings = Vec::new();
+        let mut add = |field: &str, value: &dyn fmt::Display| {
+            settings.push((field.to_owned(), value.to_string()));
+        };
+        add("partitions", &self.partitions);
+        let ids: Vec<String> = self.nodes.iter().map(|node| node.id.to_string()).collect();
+        add("node ids", &ids.join(", "));
+        for node in &self.nodes {
+            add(&format!("host of node {}", node.id), &node.host);
+            for service in Service::ALL {
+                add(&format!("{} port of node {}", service.name(), node.id), &node.port(service));
             }
         }
-        let _ = writeln!(text, "election={}", self.replication.election_timeout.as_millis());
+        for Table { index, class, conflict, read, write, .. } in &self.tables {
+            add(&format!("mode of table {index}"), &class.mode.name());
+            add(&format!("replicas of table {index}"), &class.replicas);
+            add(&format!("durability of table {index}"), &class.durability.name());
+            if class.is_eventual() {
+                add(&format!("conflict of table {index}"), &conflict.name());
+                add(&format!("read of table {index}"), read);
+                add(&format!("write of table {index}"), write);
+            }
+        }
+        let timeout = self.replication.election_timeout.as_millis();
+        add("replication.election_timeout", &format!("{timeout}ms"));
+        settings
+    }
+
+    /// Returns a hash of [`Config::shared_settings`] and of `placement`, the text that lists each
+    /// partition's nodes.
+    pub fn digest(&self, placement: &str) -> u64 {
+        let mut text = format!("placement={placement}\n");
+        for (field, value) in self.shared_settings() {
+            // Writing to a string cannot fail.
+            let _ = writeln!(text, "{field}={value}");
+        }
         fnv1a(text.as_bytes())
     }
 

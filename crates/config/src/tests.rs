@@ -101,7 +101,7 @@ fn the_strongest_is_the_greatest() {
 fn the_digest_is_of_what_forms_the_cluster_and_nothing_else() {
     let digest = local(3).digest("1 2 3");
     // Nodes of different builds compare it: this number may change with the protocol only.
-    assert_eq!(digest, 15_086_097_022_756_660_684);
+    assert_eq!(digest, 14_699_880_361_929_205_772);
 
     let same = Config {
         bind: Some("0.0.0.0".to_owned()),

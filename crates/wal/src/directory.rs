@@ -61,6 +61,15 @@ pub struct Directory<D: Disk = RealDisk> {
     _lock: D::Lock,
 }
 
+/// The result of [`Directory::inspect`].
+#[derive(Debug, Default)]
+pub struct Inspection {
+    /// The value of [`Directory::placement`].
+    pub placement: Option<String>,
+    /// Whether a running process has locked the directory.
+    pub is_in_use: bool,
+}
+
 /// What the identity file says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Record {
@@ -91,6 +100,9 @@ const UPGRADED: &str = "4";
 /// These are not read: values or transactions were encoded otherwise.
 const EARLIER: [&str; 3] = ["1", "2", "3"];
 const IDENTITY: &str = "identity";
+const LOCK: &str = "lock";
+const LOG: &str = "log";
+const SNAPSHOTS: &str = "snapshots";
 const SYNCED: &str = "synced";
 const HEAD: &str = "# Whose data this directory holds. Kept by the node; do not edit.\n";
 
@@ -121,57 +133,13 @@ impl<D: Disk> Directory<D> {
     ) -> Result<Directory<D>> {
         let shown = path.display();
         disk.make_dir(path).map_err(no_room(path, 0))?;
-        let lock = disk.lock(&path.join("lock")).map_err(|error| match error.kind() {
+        let lock = disk.lock(&path.join(LOCK)).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => Error::Directory(format!(
                 "data directory {shown} is in use by another process (wanted by {owner})"
             )),
-            _ => failed("lock", &path.join("lock"))(error),
+            _ => failed("lock", &path.join(LOCK))(error),
         })?;
-        let names = disk.list(path).map_err(failed("list", path))?;
-        let is_new = !names.iter().any(|name| name == IDENTITY);
-        let layout: Vec<(String, String)> =
-            layout.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
-        let new = Record {
-            owner,
-            layout,
-            life: Incarnation::default(),
-            segment: 0,
-            replica: 1,
-            replaced: BTreeMap::new(),
-            suspects: BTreeSet::new(),
-            writers: Vec::new(),
-            noted: false,
-            ready: false,
-            formed: false,
-            seen: BTreeMap::new(),
-            boot: None,
-            clean: true,
-        };
-        let mut record = if is_new { new.clone() } else { read(&disk, path)? };
-        if record.owner != new.owner {
-            let (found, wanted) = (record.owner, new.owner);
-            let problem = format!("data directory {shown} belongs to {found}, not to {wanted}");
-            return Err(Error::Directory(problem));
-        }
-        if let Some(problem) = record.moved(&new.layout) {
-            return Err(Error::Directory(format!(
-                "data directory {shown} is laid out otherwise: {problem}. Keys would be looked for \
-                 where they are not. Put it back as it was; to change it, save the cluster with \
-                 --role admin backup and restore that into a new one"
-            )));
-        }
-        let note = path.join(SYNCED);
-        if record.noted && is_absent(&disk, &note) {
-            let problem = "the file is missing, and the log's end cannot be told without it";
-            return Err(Error::Corrupt(Corrupt { file: note, offset: 0, problem: problem.into() }));
-        }
-        let placement = record.layout.iter().find(|(name, _)| name == PLACEMENT).cloned();
-        record.layout = new.layout;
-        if let (Some(kept), Some(field)) =
-            (placement, record.layout.iter_mut().find(|(name, _)| name == PLACEMENT))
-        {
-            *field = kept;
-        }
+        let (record, is_new) = load(&disk, path, owner, layout)?;
         let (path, was_formed, last_life) = (path.to_owned(), record.formed, record.life);
         let directory = Directory {
             disk,
@@ -185,14 +153,6 @@ impl<D: Disk> Directory<D> {
         };
         let path = &directory.path;
         for dir in [directory.log_dir(), directory.snapshots_dir()] {
-            if is_new && has_files(&directory.disk, &dir) {
-                return Err(Error::Directory(format!(
-                    "{} holds data, but {shown} does not say whose: its file {IDENTITY} is missing. \
-                     Put that back, or move the directory away and start the node again, which then \
-                     begins empty and is given what others have copies of",
-                    dir.display()
-                )));
-            }
             directory.disk.make_dir(&dir).map_err(no_room(&dir, 0))?;
         }
         if is_new {
@@ -207,20 +167,40 @@ impl<D: Disk> Directory<D> {
         Ok(directory)
     }
 
+    /// Validates a directory as [`Directory::open`] does, but changes no data. The directory may be
+    /// missing or in use.
+    ///
+    /// # Errors
+    /// The same as [`Directory::open`], except for a directory that is in use.
+    pub fn inspect(
+        disk: &D,
+        path: &Path,
+        owner: Identity,
+        layout: &[(&str, String)],
+    ) -> Result<Inspection> {
+        if disk.list(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+            return Ok(Inspection::default());
+        }
+        let (record, _) = load(disk, path, owner, layout)?;
+        let lock = path.join(LOCK);
+        let is_in_use = !is_absent(disk, &lock)
+            && disk.lock(&lock).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+        Ok(Inspection { placement: record.placement().map(str::to_owned), is_in_use })
+    }
+
     /// Which nodes hold what, if anything is kept.
     pub fn placement(&self) -> Option<&str> {
-        let field = self.record.layout.iter().find(|(name, _)| name == PLACEMENT)?;
-        Some(&field.1)
+        self.record.placement()
     }
 
     /// Where the log is.
     pub fn log_dir(&self) -> PathBuf {
-        self.path.join("log")
+        self.path.join(LOG)
     }
 
     /// Where the snapshots are.
     pub fn snapshots_dir(&self) -> PathBuf {
-        self.path.join("snapshots")
+        self.path.join(SNAPSHOTS)
     }
 
     /// Where it is noted how far the log is synced.
@@ -452,6 +432,73 @@ impl<D: Disk> Directory<D> {
     }
 }
 
+/// Reads and validates a directory's identity file without writing. Returns the record, and whether
+/// the directory is new.
+fn load<D: Disk>(
+    disk: &D,
+    path: &Path,
+    owner: Identity,
+    layout: &[(&str, String)],
+) -> Result<(Record, bool)> {
+    let shown = path.display();
+    let names = disk.list(path).map_err(failed("list", path))?;
+    let is_new = !names.iter().any(|name| name == IDENTITY);
+    let layout: Vec<(String, String)> =
+        layout.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
+    let new = Record {
+        owner,
+        layout,
+        life: Incarnation::default(),
+        segment: 0,
+        replica: 1,
+        replaced: BTreeMap::new(),
+        suspects: BTreeSet::new(),
+        writers: Vec::new(),
+        noted: false,
+        ready: false,
+        formed: false,
+        seen: BTreeMap::new(),
+        boot: None,
+        clean: true,
+    };
+    let mut record = if is_new { new.clone() } else { read(disk, path)? };
+    if record.owner != new.owner {
+        let (found, wanted) = (record.owner, new.owner);
+        let problem = format!("data directory {shown} belongs to {found}, not to {wanted}");
+        return Err(Error::Directory(problem));
+    }
+    if let Some(problem) = record.moved(&new.layout) {
+        return Err(Error::Directory(format!(
+            "data directory {shown} is laid out otherwise: {problem}. Keys would be looked for \
+             where they are not. Put it back as it was; to change it, save the cluster with \
+             --role admin backup and restore that into a new one"
+        )));
+    }
+    let note = path.join(SYNCED);
+    if record.noted && is_absent(disk, &note) {
+        let problem = "the file is missing, and the log's end cannot be told without it";
+        return Err(Error::Corrupt(Corrupt { file: note, offset: 0, problem: problem.into() }));
+    }
+    let placement = record.layout.iter().find(|(name, _)| name == PLACEMENT).cloned();
+    record.layout = new.layout;
+    if let (Some(kept), Some(field)) =
+        (placement, record.layout.iter_mut().find(|(name, _)| name == PLACEMENT))
+    {
+        *field = kept;
+    }
+    for dir in [LOG, SNAPSHOTS].map(|name| path.join(name)) {
+        if is_new && has_files(disk, &dir) {
+            return Err(Error::Directory(format!(
+                "{} holds data, but {shown} does not say whose: its file {IDENTITY} is missing. \
+                 Put that back, or move the directory away and start the node again, which then \
+                 begins empty and is given what others have copies of",
+                dir.display()
+            )));
+        }
+    }
+    Ok((record, is_new))
+}
+
 /// The latest second that names a replica, in the year 2065: a clock that is ahead of that must not
 /// use up all numbers that there are.
 const SECOND_MAX: u64 = 3_000_000_000;
@@ -527,6 +574,10 @@ fn told_moved(name: &str, was: &str, now: &str) -> String {
 }
 
 impl Record {
+    fn placement(&self) -> Option<&str> {
+        self.layout.iter().find(|(name, _)| name == PLACEMENT).map(|(_, value)| value.as_str())
+    }
+
     /// Which field of the layout is not what it was, if any. A record that has none is of a node that
     /// kept nothing.
     fn moved(&self, layout: &[(String, String)]) -> Option<String> {

@@ -37,7 +37,7 @@ mod synced;
 #[cfg(test)]
 mod tests;
 
-pub use directory::{Directory, Identity};
+pub use directory::{Directory, Identity, Inspection};
 pub use disk::{Disk, RealDisk};
 pub use log::{Options, SegmentLog};
 pub use record::Records;

@@ -7,7 +7,7 @@ use crate::actors::archive::{self, Archive};
 use crate::actors::book::Book;
 use crate::actors::bucket::{self, Bucket};
 use crate::actors::coordinator::{self, Coordinator, Kept, Makers, Replicas};
-use crate::actors::local::Setup;
+use crate::actors::local::{self, Setup};
 use crate::actors::lock_manager::{self, LockManager};
 use crate::actors::log::{self as disk, Log, Stop};
 use crate::actors::metrics::{self, Metrics, Refused};
@@ -35,6 +35,7 @@ use quorate_store::tables::KeyHasher;
 use quorate_txn::coordinator::{Strength, Survives, Transactions};
 use quorate_wal::Directory;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
@@ -108,7 +109,7 @@ pub async fn start(
     let users = UserStore::open(config.clone(), id, declared, birth.clock, arbiters.for_files())?;
     let lua_seed = random().map_err(|error| Error::Io("seeding Lua's hash".into(), error))?;
     let lua_seed = u64::from_le_bytes(lua_seed);
-    let setup = setup(&config, id, birth, lua_seed, &users, credentials.clone());
+    let setup = setup(&config, &own, birth, lua_seed, &users, credentials.clone());
     let plan = Plan { setup, config, own, id, arbiters, birth, busy: watch::Sender::default() };
 
     let topology = Arc::new(Topology::new(past.placement.clone()));
@@ -165,6 +166,22 @@ pub async fn start(
     Ok(Node { book, connected, clients, log, formed: Some(formed) })
 }
 
+/// Runs the checks of [`start`] without starting the node or changing its data. The node may be
+/// running. The log and the snapshots are not read.
+///
+/// # Errors
+/// The error that [`start`] would return.
+pub async fn check(config: &Config, own: &quorate_config::Node) -> Result<()> {
+    let is_running = recovery::check(config, own.id)?;
+    UserStore::read(config, own.id)?;
+    match open_all(config, own).await {
+        Err(Error::Listen(port)) if is_running && port.cause.kind() == ErrorKind::AddrInUse => {
+            Ok(())
+        }
+        opened => opened.map(drop),
+    }
+}
+
 /// Opens the ports, then what is on the disk. The ports come first: a node that cannot listen has
 /// begun no life.
 async fn open_doors_and_disk(
@@ -217,7 +234,7 @@ async fn open_once_there_is_room(
 /// What the node's arbiters are given. The Runners start here, because they need no other actor.
 fn setup(
     config: &Config,
-    id: NodeId,
+    own: &quorate_config::Node,
     birth: Birth,
     lua_seed: u64,
     users: &UserStore,
@@ -246,6 +263,7 @@ fn setup(
         credentials,
         is_protected: config.security.is_on(),
         limits: config.limits,
+        settings: local::settings(config, own),
         clock: birth.clock,
         begun: (birth.clock)(),
         connected: Arc::new(AtomicUsize::new(0)),
@@ -357,6 +375,7 @@ impl Plan {
             unsound: cores.unsound.iter().copied().collect(),
             seen: LastSeen::default(),
             nonce: 0,
+            settings: self.config.shared_settings(),
         }
     }
 

@@ -188,6 +188,11 @@ async fn receive(
     Err(garbled(&why))
 }
 
+/// Returns the answer to a dial. It omits the settings, because the dialler is not verified yet.
+fn answer(own: Hello) -> Packet {
+    Packet::Hello(Hello { settings: Vec::new(), ..own })
+}
+
 /// Tells a stranger that it is refused, and nothing else.
 async fn turn_out(mut stream: Stream) {
     // It may have gone already.
@@ -196,7 +201,7 @@ async fn turn_out(mut stream: Stream) {
 
 /// Tells a node that it has been started again since, or was before and does not know it.
 async fn tell(mut stream: Stream, own: Hello) {
-    let _ = timeout(HANDSHAKE_MAX, greet(&mut stream, &Packet::Hello(own))).await;
+    let _ = timeout(HANDSHAKE_MAX, greet(&mut stream, &answer(own))).await;
 }
 
 impl Handler<Introduced> for Peer {
@@ -208,7 +213,7 @@ impl Handler<Introduced> for Peer {
         match self.link.introduced(id, hello, &from, now, &mut self.effects) {
             Greeting::Keep(own) => {
                 self.open(stream, rest, !self.link.dials_data(), ctx);
-                self.queue_on(id, &Packet::Hello(own), ctx);
+                self.queue_on(id, &answer(own), ctx);
             }
             Greeting::Tell(own) => drop(actix_rt::spawn(tell(stream, own))),
             Greeting::LetGo => drop(stream),

@@ -17,6 +17,7 @@ pub(super) fn hello(node: u16, life: u64) -> Hello {
         unsound: Vec::new(),
         seen: LastSeen::default(),
         nonce: 0,
+        settings: Vec::new(),
     }
 }
 
