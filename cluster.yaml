@@ -67,12 +67,13 @@ partitions: 12
 defaults: { mode: strong, replicas: 3, durability: sync }
 
 # Tables that have a name, or differ from the defaults. Those alike in mode, replicas and durability
-# share partitions.
-tables:
-  - { index: 1, name: cache, replicas: 1, durability: none }
-  # - { index: 2, name: carts, mode: eventual, replicas: 3, durability: interval, conflict: siblings }
+# share partitions. By default all 16 tables are strong and durable. This example adds a volatile
+# cache and an eventual table. Decide before the first start: existing data fixes the layout.
+# tables:
+#   - { index: 1, name: cache, replicas: 1, durability: none }
+#   - { index: 2, name: carts, mode: eventual, replicas: 3, durability: interval, conflict: siblings }
 
-# The table of /get and /put over HTTP, by name or number; /tables/cache/keys/KEY is on any.
+# The table of /get and /put over HTTP, by name or number; /tables/TABLE/keys/KEY works on any table.
 # http_table: 0
 
 # How fast a failure is noticed, and how much log there is. The election timeout, which nodes must

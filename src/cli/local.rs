@@ -1,6 +1,7 @@
 //! `--role local`: a whole cluster in one process, on loopback.
 
 use super::run::{LOST, run as run_nodes};
+use crate::actors::recovery;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use log::LevelFilter;
@@ -12,7 +13,7 @@ use quorate_tools::output::report;
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::net::TcpListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::mpsc;
 use tempfile::TempDir;
@@ -31,14 +32,16 @@ struct Local {
     /// is in a temporary folder and gone when the process ends
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// How many nodes hold each key: 1, 3, 5 or 7; by default 3, or 1 where there are fewer nodes.
-    /// Without this and --durability table 2 is eventual, as in the sample cluster.yaml
+    /// How many nodes hold each key: 1, 3, 5 or 7; by default 3, or 1 where there are fewer nodes
     #[arg(long, value_name = "N")]
     replicas: Option<u8>,
     /// What an acknowledged write survives: loss of power (sync, the default), loss of processes
     /// (interval), nothing (none, for 1 replica)
     #[arg(long, value_name = "WHAT", value_parser = durability())]
     durability: Option<Durability>,
+    /// Make table 2 ("carts") eventually consistent, and use it for /get and /put over HTTP
+    #[arg(long)]
+    eventual: bool,
     /// Threads a node
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=ARBITERS_MAX as i64))]
     arbiters: u16,
@@ -79,21 +82,55 @@ fn durability() -> impl TypedValueParser<Value = Durability> {
         .try_map(|name| Durability::named(&name).ok_or("no durability"))
 }
 
-fn serve(options: &Local) -> Result<()> {
+/// Returns the configuration for these options, with or without the eventual table.
+fn configure(options: &Local, eventual: bool) -> Result<Config> {
     let mut config = Config::local(options.nodes, options.port)?
         .with_class(options.replicas, options.durability)?;
-    if options.nodes > 1 && (options.replicas, options.durability) == (None, None) {
+    if eventual {
         config = config.with_carts();
     }
     config.arbiters = usize::from(options.arbiters);
+    if let Some(data) = &options.data {
+        config.data = data.clone();
+    }
+    Ok(config)
+}
+
+/// Rejects a data directory that was created with other options, and names the options to use.
+fn check_data(options: &Local, data: &Path) -> Result<()> {
+    let check = |eventual| -> Result<()> {
+        let config = configure(options, eventual)?;
+        config.nodes().iter().try_for_each(|node| recovery::check(&config, node.id).map(drop))
+    };
+    // The nodes report all other errors when they start.
+    let Err(Error::Directory(problem)) = check(options.eventual) else { return Ok(()) };
+    let data = data.display();
+    Err(Error::Directory(match (check(!options.eventual), options.eventual) {
+        (Ok(()), false) => format!(
+            "{data} was created with an eventual table 2, which earlier versions had by default: \
+             add --eventual, or choose another directory with --data"
+        ),
+        (Ok(()), true) => format!(
+            "{data} was created without an eventual table: remove --eventual, or choose another \
+             directory with --data"
+        ),
+        (Err(_), _) => format!(
+            "{problem}. --data needs the same --nodes, --replicas, --durability and --eventual as \
+             on the first run"
+        ),
+    }))
+}
+
+fn serve(options: &Local) -> Result<()> {
+    let mut config = configure(options, options.eventual)?;
     quorate_logging::init(options.log_level, wall_clock).map_err(Error::Arguments)?;
     config.skip_unreadable_keys = options.skip_unreadable_keys;
     // Removed when it is dropped, which is after the nodes have stopped.
     let mut temporary = None;
-    config.data = match &options.data {
-        Some(data) => data.clone(),
-        None => temporary.insert(temporary_folder()?).path().to_owned(),
-    };
+    match &options.data {
+        Some(data) => check_data(options, data)?,
+        None => config.data = temporary.insert(temporary_folder()?).path().to_owned(),
+    }
     // Before the nodes start: an address that is taken is to be told at once.
     let listener = options.chat.as_ref().map(|address| quorate_chat::listen(address));
     let listener = listener
@@ -235,6 +272,16 @@ mod tests {
             for line in said(replicas, durability, false).lines() {
                 assert!(line.chars().count() <= 80, "{line}");
             }
+        }
+    }
+
+    #[test]
+    fn all_tables_are_strong_and_durable_by_default() {
+        for nodes in ["1", "2", "3", "4"] {
+            let options = Local::try_parse_from(["local", "--nodes", nodes]).unwrap();
+            let config = configure(&options, options.eventual).unwrap();
+            let [class] = config.classes() else { panic!("{:?}", config.classes()) };
+            assert!(!class.is_eventual() && class.durability == Durability::Sync);
         }
     }
 

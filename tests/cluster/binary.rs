@@ -2,7 +2,8 @@
 
 use crate::harness::ports::{free_base, is_free};
 use crate::harness::{
-    Client, Cluster, IN_MEMORY, PATIENCE, Process, Protocol, REPLICATED, eventually, health, run,
+    Client, Cluster, IN_MEMORY, PATIENCE, Process, Protocol, REPLICATED, eventually, health, http,
+    run,
 };
 use std::fs;
 use std::fs::File;
@@ -89,6 +90,38 @@ fn the_local_role_says_that_it_is_ready_each_time() {
         process.signal("TERM");
         assert_eq!(process.wait().code(), Some(0));
     }
+}
+
+#[test]
+fn local_cluster_has_an_eventual_table_only_on_request() {
+    let folder = TempDir::new().unwrap();
+    let (base, log) = (free_base(), folder.path().join("local.log"));
+    let port = base.to_string();
+    let [plain, eventual] = ["plain", "eventual"].map(|name| folder.path().join(name));
+    let [plain, eventual] = [&plain, &eventual]
+        .map(|data| ["--nodes", "4", "--port", &port, "--data", data.to_str().unwrap()]);
+    let start = |args: &[&str]| {
+        let process = Process::start(args, &log);
+        eventually("node 4 is ready", PATIENCE, || (health(base + 204) == Some(200)).then_some(()));
+        let mut client = Client::connect(base + 4, Protocol::Resp2).expect("served");
+        assert_eq!(client.say("SELECT 2"), "OK");
+        (process, client)
+    };
+
+    let (process, mut client) = start(&plain);
+    assert_eq!(client.say("RPUSH list x"), "1");
+    drop(process);
+    let (code, _, error) = run(&[&plain[..], &["--eventual"]].concat());
+    assert!(code == Some(2) && error.contains("remove --eventual"), "{error}");
+
+    let (process, mut client) = start(&[&eventual[..], &["--eventual"]].concat());
+    eventually("/put writes to table 2", PATIENCE, || {
+        http(base + 201, "/put?key=cart&value=milk")?;
+        (client.say("GET cart") == "\"milk\"").then_some(())
+    });
+    drop(process);
+    let (code, _, error) = run(&eventual);
+    assert!(code == Some(2) && error.contains("add --eventual"), "{error}");
 }
 
 /// As under `quorate | head -1`: the banner finds nobody who reads it.

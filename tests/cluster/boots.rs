@@ -232,7 +232,7 @@ fn another_layout_over_data_is_refused() {
         cluster.spawn_with(id, &other);
         let status = cluster.process(id).wait();
         assert_eq!(status.code(), Some(2), "{status}");
-        cluster.wait_log(id, &["partitions was 12 when it was made, and cluster.yaml says 6"]);
+        cluster.wait_log(id, &["partitions was 12 when it was made, and the configuration says 6"]);
         cluster.kill(id);
     }
     cluster.start_all();

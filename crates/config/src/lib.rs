@@ -232,8 +232,8 @@ impl Config {
         Ok(self)
     }
 
-    /// Makes table 2 the eventual one of the sample `cluster.yaml`, with copies on three nodes if there are as
-    /// many, and has `/get` and `/put` work on it.
+    /// Makes table 2 an eventual table named `carts` with up to three replicas, and selects it for
+    /// `/get` and `/put`. Existing data directories depend on this layout.
     pub fn with_carts(mut self) -> Config {
         let replicas = self.nodes.len().min(3) as u8;
         let class =

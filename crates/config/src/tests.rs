@@ -10,7 +10,7 @@ fn the_sample_is_valid_and_its_nodes_are_the_local_ones() {
         Config::parse("cluster.yaml", include_str!("../../../cluster.yaml")).expect("valid");
     assert_eq!(sample.nodes, local(3).nodes);
     assert_eq!(sample.cluster, "quorate");
-    assert_eq!(sample.classes()[0], local(3).classes()[0]);
+    assert_eq!(sample.tables, local(3).tables, "all tables are strong and durable");
     assert_eq!(sample.replication, Replication::default());
     assert_eq!(sample.limits, Limits::default());
     assert_eq!(sample.data_of(NodeId(2)), Path::new("./data/node-2"));
@@ -36,6 +36,7 @@ fn the_comments_of_the_sample_are_the_defaults() {
     let uncommented: String = [head, tail]
         .concat()
         .lines()
+        .filter(|line| *line != "# tables:")
         .filter(|line| !line.starts_with("# bind") && !line.starts_with("# arbiters"))
         .map(|line| match line.strip_prefix("# ") {
             Some(rest) if setting(rest) => format!("{rest}\n"),

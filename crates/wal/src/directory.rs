@@ -570,7 +570,7 @@ fn told_moved(name: &str, was: &str, now: &str) -> String {
         name => (name, str::to_owned),
     };
     let (was, now) = (words(was), words(now));
-    format!("{what} was {was} when it was made, and cluster.yaml says {now}")
+    format!("{what} was {was} when it was made, and the configuration says {now}")
 }
 
 impl Record {
@@ -578,16 +578,16 @@ impl Record {
         self.layout.iter().find(|(name, _)| name == PLACEMENT).map(|(_, value)| value.as_str())
     }
 
-    /// Which field of the layout is not what it was, if any. A record that has none is of a node that
+    /// Describes the fields of the layout that changed, if any. A record that has none is of a node that
     /// kept nothing.
     fn moved(&self, layout: &[(String, String)]) -> Option<String> {
         let now = |name: &String| {
             let field = layout.iter().find(|(other, _)| other == name);
             field.map_or("nothing", |(_, value)| value.as_str())
         };
-        let mut fixed = self.layout.iter().filter(|(name, _)| name != PLACEMENT);
-        let moved = fixed.find(|(name, was)| now(name) != was);
-        moved.map(|(name, was)| told_moved(name, was, now(name)))
+        let fixed = self.layout.iter().filter(|(name, _)| name != PLACEMENT);
+        let moved = fixed.filter(|(name, was)| now(name) != was);
+        moved.map(|(name, was)| told_moved(name, was, now(name))).reduce(|a, b| format!("{a}; {b}"))
     }
 
     fn text(&self) -> String {

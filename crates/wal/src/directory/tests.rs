@@ -321,7 +321,10 @@ fn another_layout_is_refused_by_name() {
     directory.mark_running("boot-1", Millis(5), []).expect("marked");
     drop(directory);
     let text = refusal(open_as(&layout("6")));
-    assert!(text.contains("partitions was 12") && text.contains("cluster.yaml says 6"), "{text}");
+    assert!(
+        text.contains("partitions was 12") && text.contains("the configuration says 6"),
+        "{text}"
+    );
     let mut more = layout("12");
     more[1].1 += " 4 5";
     let text = refusal(open_as(&more));
@@ -332,11 +335,11 @@ fn another_layout_is_refused_by_name() {
         of("strong,3,disk strong,1,memory", "strong,2,disk"),
         "in how many ways tables are kept (mode, replicas, durability) was 2 (strong with replicas: 3 \
          and a log (sync or interval); strong with replicas: 1 and none) when it was made, and \
-         cluster.yaml says 1 (strong with replicas: 2 and a log (sync or interval))"
+         the configuration says 1 (strong with replicas: 2 and a log (sync or interval))"
     );
     assert_eq!(
         told_moved("tables", "0 1 0", "0 0 0"),
-        "which tables are kept alike was 0 2 | 1 when it was made, and cluster.yaml says 0 1 2"
+        "which tables are kept alike was 0 2 | 1 when it was made, and the configuration says 0 1 2"
     );
     drop(open_as(&layout("12")).expect("and left as it was"));
 }
