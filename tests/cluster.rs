@@ -14,6 +14,8 @@
 mod answers;
 #[path = "cluster/atomicity.rs"]
 mod atomicity;
+#[path = "cluster/availability.rs"]
+mod availability;
 #[path = "cluster/binary.rs"]
 mod binary;
 #[path = "cluster/blocking.rs"]

@@ -12,14 +12,14 @@ use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{
     Actor, Addr, AsyncContext, Context, Handler, Message, ResponseActFuture, ResponseFuture,
 };
-use quorate_base::ids::{Incarnation, NodeId, PartitionId, TableIndex};
+use quorate_base::ids::{Incarnation, NodeId, PartitionId};
 use quorate_cluster::barrier::Standing;
 use quorate_cluster::slots::Ring;
 use quorate_commands::facts::{
-    Calls, ClassFacts, Facts, LogFacts, NodeFacts, PartitionFacts, TableFacts,
+    Calls, ClassFacts, Facts, LogFacts, NodeFacts, PartitionFacts, TableFacts, WriteGuarantee,
 };
 use quorate_commands::spec;
-use quorate_config::{Class, Config, Conflict, Node};
+use quorate_config::{Class, Config, Conflict, Durability, Mode, Node, Table};
 use quorate_pubsub::MessageCounts;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +30,10 @@ use tokio::sync::mpsc;
 
 /// How often the node is looked at.
 const PERIOD: Duration = Duration::from_secs(1);
+
+/// The election timeouts for which a node without any leader stays ready. Otherwise one election
+/// could remove all nodes from a load balancer.
+const GRACE_ELECTIONS: u32 = 3;
 
 /// The actor.
 #[derive(Debug)]
@@ -52,6 +56,9 @@ pub struct Metrics {
     /// What the latest second brought.
     pace: Pace,
     series: Series,
+    /// When the node last had a quorum, in ms of the monotonic clock.
+    quorum_seen_at: Option<u64>,
+    is_stopping: bool,
 }
 
 /// Connections that a node's ports have turned away.
@@ -125,6 +132,11 @@ pub struct Refresh;
 #[rtype(result = "()")]
 pub struct Forget;
 
+/// The node has begun to shut down, so it is no longer ready.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Stopping;
+
 /// A question over HTTP.
 #[derive(Message)]
 #[rtype(result = "()")]
@@ -165,6 +177,8 @@ impl Metrics {
             before,
             pace,
             series,
+            quorum_seen_at: None,
+            is_stopping: false,
         }
     }
 
@@ -182,6 +196,7 @@ impl Metrics {
             bytes_out: new.bytes_out.saturating_sub(old.bytes_out),
         };
         self.latest = snapshot;
+        self.observe_quorum(&told);
         self.told = told;
         let facts = Arc::new(self.facts(&self.latest, &self.told));
         self.book.buckets.iter().for_each(|bucket| bucket.do_send(Inform(facts.clone())));
@@ -231,6 +246,7 @@ impl Metrics {
             cluster: self.cluster(&told.unreachable),
             partitions: self.partitions(),
             classes: self.classes(),
+            guarantees: std::array::from_fn(|table| guarantee(&self.config.tables()[table])),
             log: told.log.as_ref().map(|log| LogFacts {
                 segments: log.segments,
                 bytes: log.bytes,
@@ -294,16 +310,23 @@ impl Metrics {
         (0..self.config.partitions()).map(PartitionId).map(facts).collect()
     }
 
+    /// Returns the storage classes. The replicas of an eventual table count as one class.
     fn classes(&self) -> Vec<ClassFacts> {
-        let facts = |(number, class): (usize, &Class)| ClassFacts {
-            tables: TableIndex::all()
-                .filter(|table| self.config.class_of_table(*table) == number)
-                .map(|table| table.index() as u8)
-                .collect(),
+        let facts = |class: &Class| ClassFacts {
+            tables: self.tables_of(*class),
+            is_eventual: class.is_eventual(),
             replicas: usize::from(class.replicas),
             durability: class.durability.name(),
         };
-        self.config.classes().iter().enumerate().map(facts).collect()
+        let is_first = |class: &&Class| !matches!(class.mode, Mode::Eventual { copy: 1.. });
+        self.config.classes().iter().filter(is_first).map(facts).collect()
+    }
+
+    /// Returns the tables of a class, or of the eventual class that it is a replica of.
+    fn tables_of(&self, class: Class) -> Vec<u8> {
+        let key = |class: Class| (class.is_eventual(), class.replicas, class.durability);
+        let tables = self.config.tables().iter().filter(|table| key(table.class) == key(class));
+        tables.map(|table| table.index.into()).collect()
     }
 
     /// Whether the values of a table merge by themselves.
@@ -312,24 +335,61 @@ impl Metrics {
         table.is_some_and(|table| table.conflict == Conflict::Merge)
     }
 
-    /// The partitions that this node cannot serve to any client.
-    fn unserved(&self, told: &Shown) -> Vec<Unserved> {
-        let why = |id: PartitionId| why_unserved(id, &self.book, told);
-        let all = (0..self.config.groups()).map(PartitionId);
-        // One copy of an eventual table is enough.
-        let is_missing = |id: &PartitionId| {
-            self.config.copies_of(*id).into_iter().all(|copy| why(copy).is_some())
+    /// Returns the partitions that this node cannot reach, including single replicas of eventual
+    /// tables.
+    fn unavailable(&self, told: &Shown) -> Vec<Unserved> {
+        let describe = |id: PartitionId| {
+            let why = why_unserved(id, &self.book, told)?;
+            Some(Unserved {
+                partition: id.0,
+                tables: self.tables_of(self.config.class_of(id)),
+                why,
+            })
         };
-        all.filter(is_missing)
-            .filter_map(|id| Some(Unserved { partition: id.0, why: why(id)? }))
-            .collect()
+        (0..self.config.groups()).map(PartitionId).filter_map(describe).collect()
+    }
+
+    /// Returns whether clients can use the partition. One replica of an eventual table is enough.
+    fn is_served(&self, id: PartitionId, told: &Shown) -> bool {
+        let mut replicas = std::iter::once(id).chain(self.config.copies_of(id));
+        replicas.any(|id| why_unserved(id, &self.book, told).is_none())
+    }
+
+    /// Records the time if the node serves any partition of the most replicated strong tables.
+    ///
+    /// Tables with fewer replicas do not count: their loss affects all nodes alike, and an isolated
+    /// node still serves its share of them.
+    fn observe_quorum(&mut self, told: &Shown) {
+        let strength = |id| {
+            let class = self.config.class_of(id);
+            (class.is_eventual(), class.replicas)
+        };
+        let strongest = strength(self.config.catalog());
+        let mut all = (0..self.config.groups()).map(PartitionId);
+        if all.any(|id| strength(id) == strongest && self.is_served(id, told)) {
+            self.quorum_seen_at = Some((self.birth.clock)().mono);
+        }
+    }
+
+    fn health(&self, told: &Shown, standing: &Standing) -> Health {
+        let grace = PERIOD + self.config.replication.election_timeout * GRACE_ELECTIONS;
+        let now = (self.birth.clock)().mono;
+        let is_stale = |seen: u64| Duration::from_millis(now.saturating_sub(seen)) > grace;
+        let mut unserved = self.unavailable(told);
+        unserved.retain(|one| !self.is_served(PartitionId(one.partition), told));
+        Health {
+            waiting_for: match standing {
+                Standing::Formed => None,
+                Standing::Waiting(nodes) => Some(nodes.iter().map(|node| node.0).collect()),
+            },
+            is_stopping: self.is_stopping,
+            lacks_quorum: self.quorum_seen_at.is_none_or(is_stale),
+            unserved,
+        }
     }
 
     fn status(&self, snapshot: &Snapshot, told: &Shown, standing: &Standing) -> serde_json::Value {
-        let waiting = match standing {
-            Standing::Formed => Vec::new(),
-            Standing::Waiting(nodes) => nodes.iter().map(|node| node.0).collect(),
-        };
+        let health = self.health(told, standing);
         let led = |node: NodeId| -> Vec<usize> {
             let all = (0..self.config.groups()).map(PartitionId);
             all.filter(|id| self.book.leader(*id) == node).map(PartitionId::index).collect()
@@ -352,12 +412,14 @@ impl Metrics {
             "formed": *standing == Standing::Formed,
             "insecure": self.config.security.insecure,
             "warnings": self.config.security.warnings(),
-            "waiting_for": waiting,
+            "health": health.status(),
+            "waiting_for": health.waiting_for.unwrap_or_default(),
+            "unavailable": self.unavailable(told),
             "nodes": nodes.collect::<Vec<_>>(),
             "partitions": self.config.partitions(),
-            "tables": self.classes().iter().zip(self.config.classes()).map(|(class, kept)| json!({
+            "tables": self.classes().iter().map(|class| json!({
                 "tables": class.tables,
-                "mode": kept.mode.name(),
+                "mode": if class.is_eventual { "eventual" } else { "strong" },
                 "merging": class.tables.iter().filter(|table| self.merges(**table)).collect::<Vec<_>>(),
                 "replicas": class.replicas,
                 "durability": class.durability,
@@ -377,6 +439,17 @@ impl Metrics {
             "suspected": told.suspected.iter().map(|node| node.0).collect::<Vec<_>>(),
             "now": snapshot,
         })
+    }
+}
+
+/// Returns what the acknowledgement of a write to `table` guarantees.
+fn guarantee(table: &Table) -> WriteGuarantee {
+    let Class { replicas, durability, .. } = table.class;
+    let copies = if table.class.is_eventual() { table.write } else { replicas / 2 + 1 };
+    WriteGuarantee {
+        followers: copies.saturating_sub(1),
+        is_logged: durability != Durability::None,
+        is_synced: durability == Durability::Sync,
     }
 }
 
@@ -412,7 +485,13 @@ fn why_unserved(id: PartitionId, book: &Book, told: &Shown) -> Option<String> {
         (Some(leader), _) if is_away(leader) => {
             Some(format!("its leader, node {leader}, does not answer"))
         }
-        (Some(_), _) => None,
+        (Some(_), Some(_)) => None,
+        // A node without a replica is not notified when the leader loses its quorum.
+        (Some(_), None) => {
+            let replicas = book.topology.placement().replicas(id);
+            let near = replicas.iter().filter(|node| !is_away(**node)).count();
+            (near <= replicas.len() / 2).then(|| "most of its replicas are unreachable".into())
+        }
     }
 }
 
@@ -445,8 +524,10 @@ async fn look(
     let mut counters = Counters::default();
     let mut snapshot = Snapshot { connected, refused, strangers, ..Snapshot::default() };
     snapshot.tables = vec![(0, 0); quorate_base::ids::TABLES];
+    let mut is_loading = false;
     for bucket in &book.buckets {
         let report = bucket.send(bucket::Observe).await.ok()?;
+        is_loading |= report.is_loading;
         let tally = report.tally;
         counters.add(&tally.counters);
         told.counted.add(&tally.counted);
@@ -501,7 +582,12 @@ async fn look(
     snapshot.aborts = report.counts.aborts;
     snapshot.wounds = report.counts.wounds;
     snapshot.bundled = report.counts.bundled;
-    Some((snapshot, told, report.standing))
+    let standing = match report.standing {
+        // Clients are served only after the formation is on disk.
+        Standing::Formed if is_loading => Standing::Waiting(Vec::new()),
+        standing => standing,
+    };
+    Some((snapshot, told, standing))
 }
 
 impl Actor for Metrics {
@@ -563,6 +649,14 @@ impl Handler<Forget> for Metrics {
     }
 }
 
+impl Handler<Stopping> for Metrics {
+    type Result = ();
+
+    fn handle(&mut self, _: Stopping, _: &mut Context<Self>) {
+        self.is_stopping = true;
+    }
+}
+
 impl Handler<Asked> for Metrics {
     type Result = ();
 
@@ -575,18 +669,10 @@ impl Handler<Asked> for Metrics {
         let look = ctx.address().send(Look).into_actor(self);
         ctx.spawn(look.map(|looked, metrics, _| {
             let Ok(Some((snapshot, told, standing))) = looked else { return };
+            metrics.observe_quorum(&told);
             match ask {
                 Ask::Health(answer) => {
-                    let health = match standing {
-                        Standing::Formed => match metrics.unserved(&told) {
-                            unserved if unserved.is_empty() => Health::Ready,
-                            unserved => Health::Unserved(unserved),
-                        },
-                        Standing::Waiting(nodes) => {
-                            Health::Waiting(nodes.iter().map(|node| node.0).collect())
-                        }
-                    };
-                    let _ = answer.send(health);
+                    let _ = answer.send(metrics.health(&told, &standing));
                 }
                 Ask::Status(answer) => {
                     let _ = answer.send(metrics.status(&snapshot, &told, &standing));

@@ -9,6 +9,7 @@ use crate::actors::book::Book;
 use crate::actors::bucket;
 use crate::actors::failpoint::Failpoint;
 use crate::actors::log::{self as disk, Log, Stop};
+use crate::actors::metrics::{self, Metrics};
 use crate::metrics::Usage;
 use crate::net::credentials::LatestCredentials;
 use actix::Addr;
@@ -109,6 +110,7 @@ pub struct Node {
     connected: Arc<AtomicUsize>,
     clients: JoinHandle<()>,
     log: Option<Addr<Log>>,
+    metrics: Addr<Metrics>,
     formed: Option<oneshot::Receiver<()>>,
 }
 
@@ -123,6 +125,7 @@ impl Node {
     ///
     /// Its peers may dial it to the end: a port without a listener tells them that the process is gone.
     pub async fn stop(self, others_go_on: bool) {
+        self.metrics.do_send(metrics::Stopping);
         self.clients.abort();
         if others_go_on {
             self.hand_over().await;

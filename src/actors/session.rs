@@ -649,6 +649,7 @@ fn request(
         {
             // As in Redis, the time spent waiting does not count.
             note_untimed(spec, argv, client, local);
+            client.written.record(spec, argv, client.table);
             state.entry.login.ongoing.replace(argv.from(0).collect());
             return Some(Next::Block(call, ms));
         }
@@ -656,11 +657,16 @@ fn request(
             && let Some(head) = plan::route_one(spec, argv, &place)
         {
             gathered.flight.op(local.route(head.partition), head, sized.argv().from(1));
+            client.written.insert(head.table);
             local.counters.borrow_mut().writes += 1;
             return None;
         }
     }
-    let one = match plan::route_one(spec, argv, &place) {
+    let routed = plan::route_one(spec, argv, &place);
+    if routed.is_none() {
+        client.written.record(spec, argv, client.table);
+    }
+    let one = match routed {
         Some(head) => head,
         None => match plan::plan(spec, argv, &place) {
             Plan::One(head) => head,
@@ -757,7 +763,10 @@ fn request(
     gathered.flight.op(destination, one, argv.from(1));
     let mut counters = local.counters.borrow_mut();
     match spec.flags & WRITE != 0 {
-        true => counters.writes += 1,
+        true => {
+            counters.writes += 1;
+            state.client.written.insert(one.table);
+        }
         false => counters.reads += 1,
     }
     None

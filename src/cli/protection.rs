@@ -72,7 +72,7 @@ fn certified(tls: &Tls, node: &Node) -> Result<Credentials, String> {
     let server = |needs_certificate| TlsServer::new(&own, &authorities, needs_certificate);
     Ok(Credentials {
         clients: Some(server(tls.client_certificates)?),
-        // `/health` is for all.
+        // The health endpoints are public.
         http: tls.http.then_some(server(false)?),
         peers: tls.peers.then_some((server(true)?, TlsClient::new(Some(&own), &authorities)?)),
         expires: own.expires(),

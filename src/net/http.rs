@@ -10,12 +10,14 @@
 
 mod admission;
 mod answer;
+mod health;
 mod held;
 mod keys;
 mod percent;
 mod stream;
 
 pub use self::admission::{Admit, Caller, Proof};
+pub use self::health::{Health, Unserved};
 pub use self::keys::{Catalog, Command};
 
 use self::admission::Remote;
@@ -37,7 +39,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use quorate_transport::stream::Stream;
 use quorate_transport::tls::{TlsServer, begins_handshake};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -94,26 +96,6 @@ pub enum Ask {
     Command(Command),
 }
 
-/// A node's health.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Health {
-    /// It serves.
-    Ready,
-    /// It waits for these nodes.
-    Waiting(Vec<u16>),
-    /// It is formed, and cannot serve these partitions.
-    Unserved(Vec<Unserved>),
-}
-
-/// A partition that a node cannot serve.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Unserved {
-    /// The partition.
-    pub partition: u16,
-    /// What is missing, in words.
-    pub why: String,
-}
-
 /// Serves until `stop` is ready, so many connections at a time.
 ///
 /// # Errors
@@ -155,12 +137,16 @@ impl FromRef<Site> for mpsc::Sender<Ask> {
 }
 
 /// All that is served.
-fn routes() -> [(&'static str, MethodRouter<Site>); 8] {
+fn routes() -> [(&'static str, MethodRouter<Site>); 12] {
     [
         ("/tables/{table}/keys/{key}", get(keys::get).put(keys::put).delete(keys::delete)),
         ("/get", get(keys::get_chosen)),
         ("/put", get(keys::put_chosen).post(keys::put_chosen)),
-        ("/health", get(health)),
+        ("/health", get(health::summary)),
+        ("/livez", get(health::livez)),
+        ("/livez/{check}", get(health::livez)),
+        ("/readyz", get(health::readyz)),
+        ("/readyz/{check}", get(health::readyz)),
         ("/status", get(status)),
         ("/metrics", get(metrics)),
         ("/series", get(series)),
@@ -299,21 +285,6 @@ fn unavailable() -> Response {
         .into_response()
 }
 
-async fn health(asks: Asks) -> Response {
-    match answer(&asks, Ask::Health).await {
-        Some(Health::Ready) => Json(json!({ "status": "ready" })).into_response(),
-        Some(Health::Waiting(nodes)) => {
-            let body = json!({ "status": "waiting", "for": nodes });
-            (StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response()
-        }
-        Some(Health::Unserved(partitions)) => {
-            let body = json!({ "status": "unserved", "partitions": partitions });
-            (StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response()
-        }
-        None => unavailable(),
-    }
-}
-
 async fn status(asks: Asks) -> Response {
     answer(&asks, Ask::Status).await.map_or_else(unavailable, |status| Json(status).into_response())
 }
@@ -429,7 +400,7 @@ mod tests {
         let mut waiting = true;
         let node = |ask| {
             let Ask::Health(reply) = ask else { return };
-            let health = if waiting { Health::Waiting(vec![2, 3]) } else { Health::Ready };
+            let health = Health { waiting_for: waiting.then(|| vec![2, 3]), ..Health::default() };
             waiting = false;
             let _ = reply.send(health);
         };
@@ -544,7 +515,7 @@ mod tests {
     fn silent_connections_give_way() {
         let node = |ask| {
             if let Ask::Health(reply) = ask {
-                let _ = reply.send(Health::Ready);
+                let _ = reply.send(Health::default());
             }
         };
         with_node(node, async |address| {
@@ -565,14 +536,44 @@ mod tests {
         let node = |ask| {
             let Ask::Health(reply) = ask else { return };
             let why = "it has no leader".to_owned();
-            let _ = reply.send(Health::Unserved(vec![Unserved { partition: 4, why }]));
+            let unserved = vec![Unserved { partition: 4, tables: vec![1], why }];
+            let _ = reply.send(Health { unserved, ..Health::default() });
         };
         with_node(node, async |address| {
             let body = concat!(
-                r#"{"partitions":[{"partition":4,"why":"it has no leader"}],"#,
-                r#""status":"unserved"}"#
+                r#"{"partitions":[{"partition":4,"tables":[1],"why":"it has no leader"}],"#,
+                r#""status":"degraded"}"#
             );
-            assert_eq!(get(address, "/health").await, pair("503 Service Unavailable", body));
+            assert_eq!(get(address, "/health").await, pair("200 OK", body));
+            assert_eq!(get(address, "/readyz").await, pair("200 OK", "ok\n"));
+        });
+    }
+
+    #[test]
+    fn probes_follow_the_conventions_of_etcd() {
+        let node = |ask| {
+            let Ask::Health(reply) = ask else { return };
+            let _ =
+                reply.send(Health { lacks_quorum: true, is_stopping: true, ..Health::default() });
+        };
+        with_node(node, async |address| {
+            let (ok, failed) = ("200 OK", "503 Service Unavailable");
+            let passed = "[+]workers ok\n[+]formed ok\n";
+            let quorum = "[-]quorum failed: no quorum is reachable, see /health\n";
+            let shutdown = "[-]shutdown failed: the node is shutting down\n";
+            for (path, status, body) in [
+                ("/livez", ok, "ok\n"),
+                ("/livez?verbose", ok, "[+]workers ok\nok\n"),
+                ("/readyz", failed, &format!("{passed}{quorum}{shutdown}")),
+                ("/readyz?exclude=quorum", failed, &format!("{passed}{shutdown}")),
+                ("/readyz?exclude=quorum&exclude=shutdown", ok, "ok\n"),
+                ("/readyz/formed", ok, "ok\n"),
+                ("/readyz/quorum", failed, quorum),
+                ("/health", failed, r#"{"status":"stopping"}"#),
+            ] {
+                assert_eq!(get(address, path).await, pair(status, body), "{path}");
+            }
+            assert_eq!(get(address, "/livez/quorum").await.0, "404 Not Found");
         });
     }
 

@@ -157,7 +157,8 @@ def ready(port):
     try:
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE)
         connection.request("GET", "/health")
-        return connection.getresponse().status == 200
+        response = connection.getresponse()
+        return response.status == 200 and b"degraded" not in response.read()
     except OSError:
         return False
     finally:

@@ -107,7 +107,7 @@ class Protected(Cluster):
             if node not in self.processes:
                 self.start(node)
         for node in self.processes:
-            eventually(f"node {node} serves", lambda: self.http(node, "/health")[0] == 200)
+            eventually(f"node {node} serves", lambda: '"ready"' in self.http(node, "/health")[1])
         return self
 
     def restart(self, *nodes):

@@ -581,15 +581,15 @@ impl Cluster {
         self.process(id).signal("CONT");
     }
 
-    /// Waits until `/health` of the node answers 200.
+    /// Waits until the node can serve every partition.
     #[track_caller]
     pub fn wait_ready(&mut self, id: u16) {
-        let http = self.ports(id).http;
+        let port = self.ports(id).http;
         eventually(&format!("node {id} is ready"), PATIENCE, || {
             if let Some(status) = self.process(id).ended() {
                 panic!("node {id} ended before it was ready: {status}");
             }
-            (health(http) == Some(200)).then_some(())
+            (http(port, "/health")?.1 == r#"{"status":"ready"}"#).then_some(())
         });
     }
 

@@ -227,7 +227,6 @@ fn snapshots_are_made_when_asked_for() {
     });
 }
 
-/// Ready is who can serve: whatever partition it is asked for.
 #[test]
 fn health_names_the_partitions_that_are_out_of_reach() {
     let mut cluster = Cluster::start();
@@ -343,7 +342,7 @@ fn begin_backup(client: &mut Client, name: &str) -> Result<Vec<String>, String> 
     };
     let token = |copy: Value| match copy {
         Value::Array(copy) => match &copy[..] {
-            [Value::BulkString(token), Value::Int(_)] => {
+            [Value::BulkString(token), Value::Int(_), Value::Int(_)] => {
                 String::from_utf8_lossy(token).into_owned()
             }
             other => panic!("{other:?}"),
@@ -378,6 +377,8 @@ fn a_copy_is_for_whoever_began_it_and_gone_with_its_leader() {
         ("IMAGE 12 00 0", "ERR there is no such partition: they are 0 to 11"),
         ("IMAGE x 00 0", "ERR there is no such partition: they are 0 to 11"),
         ("IMAGE 0 what 0", "ERR value is not an integer or out of range"),
+        ("BACKUP 00000000000000a1 SKIP", "ERR syntax error"),
+        ("BACKUP 00000000000000a1 SKIP 16", "ERR DB index is out of range"),
         ("BACKUP x", "ERR a backup's name is sixteen hexadecimal digits"),
     ] {
         assert_eq!(client.say(&format!("CLUSTER {words}")), format!("-{error}"));

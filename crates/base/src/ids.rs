@@ -55,6 +55,33 @@ impl TableIndex {
     }
 }
 
+/// A set of tables.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TableSet(u32);
+
+impl TableSet {
+    /// Adds a table.
+    #[inline]
+    pub fn insert(&mut self, table: TableIndex) {
+        self.0 |= 1 << table.0;
+    }
+
+    /// Returns whether the table is in the set.
+    pub fn contains(self, table: TableIndex) -> bool {
+        self.0 & (1 << table.0) != 0
+    }
+
+    /// Returns whether the set is empty.
+    pub fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
+    /// Returns the tables in ascending order.
+    pub fn iter(self) -> impl Iterator<Item = TableIndex> {
+        TableIndex::all().filter(move |table| self.contains(*table))
+    }
+}
+
 impl TryFrom<u8> for TableIndex {
     type Error = String;
     fn try_from(index: u8) -> Result<Self, String> {

@@ -12,7 +12,7 @@
 //! (see `quorate_store::tables::KeyHasher`): all keys of a partition agree in it, so a table
 //! placed by it would be lopsided.
 
-use quorate_base::ids::{PartitionId, Slot, TABLES, TableIndex};
+use quorate_base::ids::{PartitionId, Slot, TABLES, TableIndex, TableSet};
 use std::ops::RangeInclusive;
 
 /// How many slots there are.
@@ -131,6 +131,8 @@ pub struct Atlas {
     ring: Ring,
     /// The first partition of each table's class.
     first: [u16; TABLES],
+    /// The same, but for an eventual table the first partition of its first replica.
+    first_stored: [u16; TABLES],
     classes: u16,
     eventual: [bool; TABLES],
 }
@@ -147,7 +149,7 @@ impl Atlas {
             first[table.index()] = class * ring.partitions;
             classes = classes.max(class + 1);
         }
-        Atlas { ring, first, classes, eventual: [false; TABLES] }
+        Atlas { ring, first, first_stored: first, classes, eventual: [false; TABLES] }
     }
 
     /// The same, where some tables are eventual: `asked_for` tells the first of the numbers by which their
@@ -197,6 +199,17 @@ impl Atlas {
     /// The partitions of all tables, in order.
     pub fn all(&self) -> Partitions {
         Partitions { first: 0, count: self.classes * self.ring.partitions }
+    }
+
+    /// Returns the partitions that store any table outside `skipped`, in order.
+    pub fn all_except(&self, skipped: TableSet) -> impl Iterator<Item = PartitionId> + use<> {
+        let firsts = self.first_stored;
+        self.all().iter().filter(move |id| {
+            // A class ends where the next one begins, so it includes all eventual replicas.
+            let class = firsts.into_iter().filter(|first| *first <= id.0).max();
+            let mut tables = TableIndex::all().filter(|table| !skipped.contains(*table));
+            tables.any(|table| Some(firsts[table.index()]) == class)
+        })
     }
 
     /// Whether two tables lie in the same partitions: they are of one storage class.

@@ -32,7 +32,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "time", arity: 1, flags: LOADING | STALE | FAST, keys: NO_KEYS, run: Run::Session(time),
         doc: doc("2.6.0", "Tells the node's clock.", "") },
     Spec { name: "wait", arity: 3, flags: NOSCRIPT | CONNECTION, keys: NO_KEYS, run: Run::Session(wait),
-        doc: doc("3.0.0", "Tells how many followers hold the writes acknowledged so far at least.", "numreplicas timeout") },
+        doc: doc("3.0.0", "Returns at once how many followers are guaranteed to have this connection's writes since its previous WAIT.", "numreplicas timeout") },
     Spec { name: "waitaof", arity: 4, flags: NOSCRIPT | CONNECTION, keys: NO_KEYS, run: Run::Session(wait_aof),
         doc: doc("7.2.0", "Tells on how many disks the writes acknowledged so far are at least: the leader's or another's, and more.", "numlocal numreplicas timeout") },
 ];
@@ -67,13 +67,12 @@ fn time(client: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> T
 
 /// An acknowledged write is on a majority already, its leader among them: waiting adds nothing that
 /// a client could be told of, so the answer comes at once.
-fn wait(_: &mut Client, facts: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn wait(client: &mut Client, facts: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
     match (parse_int(argv.get(1)), timeout(argv.get(2))) {
         (None, _) => reply.error(NOT_AN_INTEGER),
         (_, Err(error)) => reply.error(error),
         (Some(_), Ok(())) => {
-            let sure = facts.classes.iter().map(|class| class.replicas / 2).min();
-            reply.count(sure.unwrap_or_default());
+            reply.int(client.written.guarantee(client.table, facts).followers.into());
         }
     }
     Then::Continue
@@ -89,8 +88,8 @@ fn timeout(word: &[u8]) -> Result<(), &'static str> {
 
 /// What is synced before it is acknowledged is on the disks of a majority: on one, and on half of
 /// the others. Nothing else is certain at any one moment.
-fn wait_aof(_: &mut Client, facts: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
-    let logged = facts.classes.first().is_some_and(|class| class.durability != "none");
+fn wait_aof(client: &mut Client, facts: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+    let guarantee = client.written.guarantee(client.table, facts);
     let asked = [parse_int(argv.get(1)), parse_int(argv.get(2))];
     match (asked, timeout(argv.get(3))) {
         ([None, _], _) => reply.error(NOT_AN_INTEGER),
@@ -100,17 +99,12 @@ fn wait_aof(_: &mut Client, facts: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>
         ([_, None], _) => reply.error(NOT_AN_INTEGER),
         ([_, Some(..0)], _) => reply.error("ERR value is out of range, must be positive"),
         (_, Err(error)) => reply.error(error),
-        ([Some(1), _], _) if !logged => reply
+        ([Some(1), _], _) if !guarantee.is_logged => reply
             .error("ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled."),
         (_, Ok(())) => {
-            let synced = facts.classes.iter().map(|class| match class.durability {
-                "sync" => (1, class.replicas / 2),
-                _ => (0, 0),
-            });
-            let (local, others) = synced.min().unwrap_or_default();
             reply.array(2);
-            reply.int(local);
-            reply.count(others);
+            reply.int(guarantee.is_synced.into());
+            reply.int(if guarantee.is_synced { guarantee.followers.into() } else { 0 });
         }
     }
     Then::Continue

@@ -7,6 +7,7 @@ use super::facts::Facts;
 use super::reply::Reply;
 use super::spec::{self, Run, Spec};
 use super::tracking::redirection;
+use super::written::WrittenTables;
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_pubsub::{TopicCounts, TrackingMode};
 use std::sync::Arc;
@@ -26,6 +27,8 @@ pub struct Client {
     pub lib_ver: String,
     /// The table that `SELECT` chose.
     pub table: TableIndex,
+    /// The tables that it has written to.
+    pub written: WrittenTables,
     /// Whether it chose RESP3 with `HELLO`.
     pub resp3: bool,
     /// Which of its commands are answered.
@@ -86,6 +89,7 @@ impl Client {
             lib_name: String::new(),
             lib_ver: String::new(),
             table: TableIndex::default(),
+            written: WrittenTables::default(),
             resp3: false,
             answers: ReplyMode::On,
             monitor: false,

@@ -7,13 +7,14 @@ use super::argv::Argv;
 use super::client::{Client, Then};
 use super::facts::{Facts, NodeFacts, PartitionFacts};
 use super::node_query::{NodeQuery, Question, Show};
+use super::rename::table_index;
 use super::reply::Reply;
 use super::spec::{
     ADMIN, CommandGroup, DANGEROUS, Doc, LOADING, Merge, NO_KEYS, NO_MULTI, Over, READONLY, Run,
     STALE, Spec, Split, WRITE, data,
 };
-use super::{Call, NOT_AN_INTEGER};
-use quorate_base::ids::{NodeId, PartitionId, Slot};
+use super::{Call, NOT_AN_INTEGER, SYNTAX};
+use quorate_base::ids::{NodeId, PartitionId, Slot, TABLES, TableSet};
 use quorate_cluster::slots::slot_of;
 use quorate_store::number::parse_int;
 use std::fmt::Write as _;
@@ -37,12 +38,12 @@ const CLUSTER: &[Spec] = &[
         doc: doc("3.0.0", "Counts the table's keys in a slot.", "slot") },
     Spec { name: "getkeysinslot", arity: 4, flags: READONLY | STALE, keys: NO_KEYS, run: data(92, get_keys, Split::Slot),
         doc: doc("3.0.0", "Names some of the table's keys in a slot.", "slot count") },
-    Spec { name: "backup", arity: 3, flags: BACKUP, keys: NO_KEYS, run: data(94, begin_backup, Split::Everywhere { merge: Merge::Array, locked: true, over: Over::AllTables }),
-        doc: doc("7.0.0", "Begins a copy of all keys as they are at one moment; for each partition, tells the copy's token and how many keys it has.", "name") },
+    Spec { name: "backup", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(94, begin_backup, Split::Everywhere { merge: Merge::Array, locked: true, over: Over::AllButSkipped }),
+        doc: doc("7.0.0", "Begins a copy of all keys as they are at one moment; for each partition, returns the copy's token, its key count and the partition's number.", "name [SKIP table [table ...]]") },
     Spec { name: "image", arity: 5, flags: BACKUP, keys: NO_KEYS, run: data(93, image, Split::Partition),
         doc: doc("7.0.0", "Gives the piece of a partition's copy that begins at a position; an empty one at its end.", "partition token position") },
-    Spec { name: "release", arity: 3, flags: BACKUP, keys: NO_KEYS, run: data(95, release_backup, Split::Everywhere { merge: Merge::Status, locked: false, over: Over::AllTables }),
-        doc: doc("7.0.0", "Gives up the copies that a backup of this name began.", "name") },
+    Spec { name: "release", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(95, release_backup, Split::Everywhere { merge: Merge::Status, locked: false, over: Over::AllButSkipped }),
+        doc: doc("7.0.0", "Gives up the copies that a backup of this name began.", "name [SKIP table [table ...]]") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "Lists the subcommands.", "") },
     Spec { name: "info", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Session(info),
@@ -125,14 +126,38 @@ fn name(word: &[u8]) -> Option<u64> {
 
 const NO_NAME: &str = "ERR a backup's name is sixteen hexadecimal digits";
 
+/// Parses the optional arguments `SKIP table [table ...]`.
+pub(super) fn skipped_tables<'a>(
+    mut words: impl Iterator<Item = &'a [u8]>,
+) -> Result<TableSet, &'static str> {
+    let mut skipped = TableSet::default();
+    let Some(keyword) = words.next() else { return Ok(skipped) };
+    if !keyword.eq_ignore_ascii_case(b"skip") {
+        return Err(SYNTAX);
+    }
+    for word in words {
+        skipped.insert(table_index(word)?);
+    }
+    match skipped.iter().count() {
+        0 => Err(SYNTAX),
+        TABLES => Err("ERR a backup cannot skip all tables"),
+        _ => Ok(skipped),
+    }
+}
+
 fn begin_backup(call: &mut Call<'_>) {
     let Some(name) = name(call.args.get(1)) else { return call.reply.error(NO_NAME) };
-    match call.tables.begin_backup(name) {
+    let skipped = match skipped_tables(call.args.iter().skip(2)) {
+        Ok(skipped) => skipped,
+        Err(error) => return call.reply.error(error),
+    };
+    match call.tables.begin_partial_backup(name, skipped) {
         Some(begun) => {
             call.reply.array(1);
-            call.reply.array(2);
+            call.reply.array(3);
             call.reply.bulk(format!("{:016x}", begun.token).as_bytes());
             call.reply.int(begun.items as i64);
+            call.reply.int(call.partition.0.into());
         }
         None => call.reply.error(&format!(
             "TRYAGAIN another backup is under way in partition {}",
@@ -173,7 +198,9 @@ fn transfer(_: &Client, facts: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) ->
         return None;
     }
     // Each class has its own. There are no facts in a node's first second.
-    let count = facts.partitions.len() * facts.classes.len();
+    let ranges =
+        facts.classes.iter().map(|class| if class.is_eventual { class.replicas } else { 1 });
+    let count = facts.partitions.len() * ranges.sum::<usize>();
     if count > 0 && usize::from(partition) >= count {
         reply.error(&format!("ERR there is no partition {partition}: the last is {}", count - 1));
         return None;

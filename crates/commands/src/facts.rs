@@ -1,7 +1,7 @@
 //! What a node knows of itself, as its sessions report it.
 
 use super::settings::Settings;
-use quorate_base::ids::Millis;
+use quorate_base::ids::{Millis, TABLES};
 use quorate_pubsub::MessageCounts;
 
 /// The version of Redis whose commands and replies these are.
@@ -73,6 +73,8 @@ pub struct Facts {
     pub partitions: Vec<PartitionFacts>,
     /// What is promised to which tables: table 0's first.
     pub classes: Vec<ClassFacts>,
+    /// What an acknowledged write guarantees, by table.
+    pub guarantees: [WriteGuarantee; TABLES],
     /// The node's log, if it has one.
     pub log: Option<LogFacts>,
     /// Partitions of all tables that the node leads, and that it holds.
@@ -156,10 +158,23 @@ pub struct PartitionFacts {
 pub struct ClassFacts {
     /// The tables.
     pub tables: Vec<u8>,
+    /// Whether the tables are eventual. Each replica then has its own partition numbers.
+    pub is_eventual: bool,
     /// How many nodes hold each partition.
     pub replicas: usize,
     /// What an acknowledged write has survived: `sync`, `interval` or `none`.
     pub durability: &'static str,
+}
+
+/// What the acknowledgement of a write to one table guarantees.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WriteGuarantee {
+    /// The number of replicas that have the write, not counting the first.
+    pub followers: u8,
+    /// Whether the table has a write-ahead log.
+    pub is_logged: bool,
+    /// Whether those replicas have synced the write to disk.
+    pub is_synced: bool,
 }
 
 /// So many partitions, in words.

@@ -177,7 +177,8 @@ fn replication(facts: &Facts, section: &mut InfoSection) {
     for (number, class) in facts.classes.iter().enumerate() {
         let tables = runs(class.tables.iter().map(|table| u16::from(*table))).replace(", ", " ");
         let (replicas, durability) = (class.replicas, class.durability);
-        let text = format!("replicas={replicas},durability={durability},tables={tables}");
+        let mode = if class.is_eventual { "mode=eventual," } else { "" };
+        let text = format!("{mode}replicas={replicas},durability={durability},tables={tables}");
         section.field(&format!("quorate_class{number}"), text);
     }
 }

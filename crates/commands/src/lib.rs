@@ -60,6 +60,7 @@ pub mod transaction;
 pub mod ttl;
 mod waits;
 pub mod workspace;
+pub mod written;
 
 use argv::Argv;
 use quorate_base::ids::{Millis, PartitionId, TableIndex};

@@ -10,6 +10,7 @@ use super::Redis;
 use super::acl::AclCommand;
 use super::argv::Argv;
 use super::blocking;
+use super::cluster;
 use super::eventual;
 use super::pubsub::PubSubCall;
 use super::rename;
@@ -182,6 +183,13 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &Placing<'_>) -> Plan {
             let partitions = match over {
                 Over::Table => place.partitions(),
                 Over::AllTables => place.atlas.all(),
+                Over::AllButSkipped => {
+                    let partitions = match cluster::skipped_tables(argv.from(3)) {
+                        Ok(skipped) => place.atlas.all_except(skipped),
+                        Err(error) => return Plan::Refused(error.into()),
+                    };
+                    return everywhere(spec, data, merge, locked, partitions, argv, place);
+                }
                 Over::Two => match rename::swapped(argv) {
                     Some((one, other)) if !place.atlas.lie_together(one, other) => {
                         return Plan::Refused(format!(
@@ -194,7 +202,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &Placing<'_>) -> Plan {
                     None => place.partitions(),
                 },
             };
-            return everywhere(spec, data, merge, locked, partitions, argv, place);
+            return everywhere(spec, data, merge, locked, partitions.iter(), argv, place);
         }
         Split::Scan | Split::Walk => return Plan::Walk(Walk::new(data.code, argv, place)),
         Split::Slot => {
@@ -260,12 +268,11 @@ fn everywhere(
     data: &Data,
     merge: Merge,
     locked: bool,
-    partitions: Partitions,
+    partitions: impl Iterator<Item = PartitionId>,
     argv: Argv<'_>,
     place: &Placing<'_>,
 ) -> Plan {
     let batches: Vec<(PartitionId, Batch)> = partitions
-        .iter()
         .map(|partition| {
             let mut batch = Batch::new();
             batch.push(place.head_without_keys(data, partition), argv.from(1));

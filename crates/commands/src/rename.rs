@@ -41,7 +41,7 @@ const NO_TABLE: &str = "ERR DB index is out of range";
 const SAME: &str = "ERR source and destination objects are the same";
 
 /// The number of a table as C's `int` takes it, or why it is none.
-fn table_index(word: &[u8]) -> Result<TableIndex, &'static str> {
+pub(super) fn table_index(word: &[u8]) -> Result<TableIndex, &'static str> {
     let number = parse_int(word).ok_or(NOT_AN_INTEGER)?;
     if i32::try_from(number).is_err() {
         return Err("ERR value is out of range, value must between -2147483648 and 2147483647");

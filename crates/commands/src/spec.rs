@@ -440,6 +440,8 @@ pub enum Over {
     Table,
     /// All of them.
     AllTables,
+    /// All except those that it names after `SKIP`.
+    AllButSkipped,
     /// The two that it names.
     Two,
 }

@@ -25,6 +25,7 @@ use super::eventual;
 use super::facts::Facts;
 use super::keys::EXISTS;
 use super::plan::{DAMAGED, Piece, PieceLayout, Placing, Plan, integer, plan};
+use super::rename::table_index;
 use super::reply::Reply;
 use super::server::flushes;
 use super::spec::{
@@ -282,6 +283,17 @@ impl Queue {
     pub fn visit_keys_read(&self, table: TableIndex, visit: &mut dyn FnMut(&[u8])) {
         for (spec, argv_buf) in &self.commands {
             visit_keys_read(spec, argv_buf.argv(), table, visit);
+        }
+    }
+
+    /// Records in `client` the tables that the queued commands may write to.
+    pub fn record_writes(&self, client: &mut Client) {
+        let mut table = client.table;
+        for (spec, argv_buf) in &self.commands {
+            if spec.name == "select" {
+                table = table_index(argv_buf.argv().get(1)).unwrap_or(table);
+            }
+            client.written.record(spec, argv_buf.argv(), table);
         }
     }
 

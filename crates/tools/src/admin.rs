@@ -4,6 +4,7 @@
 //! client port (`CLUSTER TRANSFER`, `CLUSTER SNAPSHOT`, `CLUSTER BACKUP`).
 
 mod asker;
+mod availability;
 mod backup;
 #[cfg(test)]
 mod fake;
@@ -20,6 +21,7 @@ use super::login::{Login, client_port};
 use super::output;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use quorate_base::ids::TABLES;
 use quorate_config::{Config, Secret};
 use quorate_resp::Value;
 use quorate_transport::dial::Dialler;
@@ -89,6 +91,9 @@ enum Verb {
     Backup {
         /// The directory
         dir: PathBuf,
+        /// Leave out these tables; their partitions may then be unavailable
+        #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(..TABLES as i64))]
+        skip_tables: Vec<u8>,
         /// How long to try while nothing comes of it
         #[arg(long, default_value_t = 60, value_name = "SECONDS")]
         patience: u16,
@@ -164,7 +169,9 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         Verb::Snapshot => snapshot(&cluster),
         // Done above: no node is asked.
         Verb::Recover { .. } => Ok(()),
-        Verb::Backup { dir, patience } => backup::take(&cluster, dir, seconds(patience)),
+        Verb::Backup { dir, skip_tables, patience } => {
+            backup::take(&cluster, dir, skip_tables, seconds(patience))
+        }
         Verb::Restore { force, from, patience, .. } => {
             let held = match (from, force) {
                 (Some(keys), _) => Held::Restored(*keys),

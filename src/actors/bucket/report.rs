@@ -18,6 +18,8 @@ use std::collections::BTreeSet;
 pub struct Report {
     /// Counted by its Sessions.
     pub tally: Tally,
+    /// Whether its Sessions still reply with `-LOADING`.
+    pub is_loading: bool,
     /// Nodes that it has met.
     pub met: BTreeSet<NodeId>,
     /// Nodes that it cannot reach.
@@ -201,6 +203,7 @@ impl Handler<Observe> for Bucket {
         if let Some(local) = &self.local {
             report.tally = local.tally();
         }
+        report.is_loading = !self.local.as_ref().is_some_and(|local| local.serves());
         report.met = self.core.neighbours().lives.keys().copied().collect();
         report.unreachable = self.core.neighbours().unreachable.clone();
         report.suspected = self.core.neighbours().suspected.clone();

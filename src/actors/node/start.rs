@@ -161,9 +161,9 @@ pub async fn start(
         refused,
     ));
     actix_rt::spawn(serve_web(web, ask, plan.config.clone(), plan.own.host.clone(), credentials));
-    actix_rt::spawn(metrics::answer(asks, metrics, book.clone()));
+    actix_rt::spawn(metrics::answer(asks, metrics.clone(), book.clone()));
     let log = actors.disk.map(|(log, _)| log);
-    Ok(Node { book, connected, clients, log, formed: Some(formed) })
+    Ok(Node { book, connected, clients, log, metrics, formed: Some(formed) })
 }
 
 /// Runs the checks of [`start`] without starting the node or changing its data. The node may be
@@ -245,7 +245,7 @@ fn setup(
     let hasher = KeyHasher::new(config.hash_seed());
     let Limits { script_memory: memory, transaction: written, key, value, .. } = config.limits;
     let scripts = ScriptLimits { memory, written, key, value };
-    let places = atlas.clone();
+    let (id, places) = (own.id, atlas.clone());
     let runners = RunnerPool::start(move || {
         quorate_logging::set_node(id);
         Evaluator::new(places.clone(), hasher, scripts, lua_seed)

@@ -240,6 +240,7 @@ pub(super) fn control_transaction(
                 return None;
             };
             state.client.micros = local.micros(Instant::now());
+            queue.record_writes(&mut state.client);
             if queue.calls_scripts() {
                 return Some(Next::ScriptedExec(queue));
             }

@@ -1,4 +1,4 @@
-//! Who makes a request. That is settled before its body is read; only `/health` is for all.
+//! Who makes a request. That is settled before its body is read; the health endpoints are public.
 
 use super::answer::Problem;
 use super::{Ask, Site};
@@ -73,7 +73,7 @@ pub(super) async fn admit(
     next: Next,
 ) -> Result<Response, Problem> {
     let path = request.uri().path();
-    if path == "/health" {
+    if super::health::is_endpoint(path) {
         is_busy.store(true, Ordering::Relaxed);
         return Ok(next.run(request).await);
     }

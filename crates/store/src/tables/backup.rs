@@ -11,7 +11,7 @@
 use super::Tables;
 use crate::table::{Purpose, Table};
 use crate::{image, pages};
-use quorate_base::ids::{Incarnation, TableIndex};
+use quorate_base::ids::{Incarnation, TableIndex, TableSet};
 
 /// Bytes of a piece at most. Copying one takes a fraction of a millisecond, but for a large item.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
@@ -62,13 +62,24 @@ impl Tables {
     /// Begins a copy of all tables as they are now. One of the same name is given up for it: its
     /// moment was not the whole cluster's. Nothing while one of another name is under way.
     pub fn begin_backup(&mut self, name: u64) -> Option<Begun> {
+        self.begin_partial_backup(name, TableSet::default())
+    }
+
+    /// Like [`Tables::begin_backup`], but leaves out the `skipped` tables.
+    pub fn begin_partial_backup(&mut self, name: u64, skipped: TableSet) -> Option<Begun> {
         if self.backups.current.as_ref().is_some_and(|backup| backup.name != name) {
             return None;
         }
         self.begin_copy(Purpose::Backup);
+        for index in skipped.iter() {
+            if let Some(table) = &mut self.tables[index.index()] {
+                table.abandon_copy(Purpose::Backup);
+            }
+        }
         self.backups.token += 1;
         let token = self.backups.token;
-        let items = TableIndex::all().map(|table| self.len(table) as u64).sum();
+        let copied = TableIndex::all().filter(|table| !skipped.contains(*table));
+        let items = copied.map(|table| self.len(table) as u64).sum();
         let mut bytes = Vec::new();
         image::put_image_prefix(&mut bytes);
         self.backups.current = Some(Backup {

@@ -5,6 +5,7 @@
 
 use super::Cluster;
 use crate::client::link::Link;
+use crate::output;
 use quorate_resp::Value;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -41,13 +42,16 @@ pub(super) struct Asker<'a> {
     /// When something last came of it.
     since: Instant,
     pause: Duration,
+    /// The reason for waiting that was printed last.
+    reported: String,
 }
 
 impl Asker<'_> {
     /// Asks these nodes, as long as something comes of it within `patience`.
     pub(super) fn new(cluster: &Cluster, patience: Duration) -> Asker<'_> {
         let (since, pause) = (Instant::now(), PAUSE_MIN);
-        Asker { cluster, link: None, next: 0, patience, since, pause }
+        let next = cluster.nodes.iter().position(|node| node.status.is_some()).unwrap_or(0);
+        Asker { cluster, link: None, next, patience, since, pause, reported: String::new() }
     }
 
     /// Asks for one thing until there is an answer. Errors that do not pass are answers.
@@ -114,7 +118,7 @@ impl Asker<'_> {
         (self.since, self.pause) = (Instant::now(), PAUSE_MIN);
     }
 
-    /// Waits a little before something is asked again.
+    /// Waits a little before something is asked again. Prints `why` once the wait becomes long.
     ///
     /// # Errors
     /// When nothing came of it for too long.
@@ -122,6 +126,10 @@ impl Asker<'_> {
         let waited = self.since.elapsed();
         if waited >= self.patience {
             return Err(format!("{why} (after {} s of trying)", waited.as_secs()));
+        }
+        if waited >= PAUSE_MAX && why != self.reported {
+            output::tell(&format!("{why}; retrying for up to {} s", self.patience.as_secs()));
+            why.clone_into(&mut self.reported);
         }
         std::thread::sleep(self.pause);
         self.pause = (self.pause * 2).min(PAUSE_MAX);

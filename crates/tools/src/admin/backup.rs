@@ -11,10 +11,12 @@
 use super::asker::{Asker, Request, passes};
 use super::image::{Found, inspect};
 use super::manifest::{Image, MANIFEST, Manifest, image_name};
-use super::{Cluster, functions, said, show};
+use super::{Cluster, Node, availability, functions, said, show};
 use crate::output;
+use quorate_base::ids::TABLES;
 use quorate_resp::Value;
 use quorate_sys::clock::wall_clock;
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::Write;
@@ -46,15 +48,63 @@ impl From<String> for Failure {
     }
 }
 
-/// Takes a backup into a new directory.
-pub(super) fn take(cluster: &Cluster, dir: &Path, patience: Duration) -> Result<(), String> {
+/// The parameters of one backup.
+struct Job<'a> {
+    cluster: &'a Cluster,
+    /// The backup's name in `CLUSTER BACKUP` and `CLUSTER RELEASE`.
+    name: String,
+    skipped: &'a [u8],
+}
+
+impl Job<'_> {
+    /// Returns the request `CLUSTER BACKUP` or `CLUSTER RELEASE`.
+    fn request(&self, subcommand: &str) -> Request {
+        let mut words = request(&["CLUSTER", subcommand, &self.name]);
+        if !self.skipped.is_empty() {
+            words.push(b"SKIP".to_vec());
+            words.extend(self.skipped.iter().map(|table| table.to_string().into_bytes()));
+        }
+        words
+    }
+
+    /// Waits until all needed partitions are available. An earlier attempt would lock the available
+    /// partitions, and block their writers, until it timed out.
+    fn wait_for_partitions(&self, asker: &mut Asker<'_>) -> Result<(), String> {
+        let mut nodes = self.cluster.nodes.clone();
+        loop {
+            nodes.iter_mut().for_each(Node::look);
+            let mut missing = availability::unavailable(&nodes);
+            missing.retain(|one| one.tables.iter().any(|table| !self.skipped.contains(table)));
+            if missing.is_empty() {
+                return Ok(());
+            }
+            let mut why = availability::describe(&missing);
+            let tables = missing.iter().flat_map(|one| &one.tables).chain(self.skipped);
+            let tables: BTreeSet<&u8> = tables.collect();
+            if tables.len() < TABLES {
+                let list: Vec<String> = tables.iter().map(ToString::to_string).collect();
+                why += &format!("; --skip-tables {} backs up the other tables", list.join(","));
+            }
+            asker.wait(&why)?;
+        }
+    }
+}
+
+/// Takes a backup of all tables except `skipped` into a new directory.
+pub(super) fn take(
+    cluster: &Cluster,
+    dir: &Path,
+    skipped: &[u8],
+    patience: Duration,
+) -> Result<(), String> {
     prepare(dir)?;
     let mut asker = Asker::new(cluster, patience);
     // No other process has it: how the map of this one is hashed is drawn by chance.
     let name = format!("{:016x}", RandomState::new().hash_one(std::process::id()));
+    let job = Job { cluster, name, skipped };
     let mut moments = 1;
     let copied = loop {
-        match copy(&mut asker, &name, dir) {
+        match copy(&mut asker, &job, dir) {
             Err(Failure::Gone(why)) if moments < MOMENTS_MAX => {
                 output::tell(&format!("{why}; the backup is begun anew"));
                 moments += 1;
@@ -64,13 +114,19 @@ pub(super) fn take(cluster: &Cluster, dir: &Path, patience: Duration) -> Result<
             Ok(copied) => break Ok(copied),
         }
     };
-    release(&mut asker, &name);
+    release(&mut asker, &job);
     let (images, functions) = copied.inspect_err(|_| clear(dir))?;
-    let manifest = Manifest { functions, ..Manifest::new(&cluster.name, wall_clock().0, images) };
+    let skipped_tables = skipped.to_vec();
+    let manifest = Manifest {
+        functions,
+        skipped_tables,
+        ..Manifest::new(&cluster.name, wall_clock().0, images)
+    };
     manifest.write(dir)?;
     let (keys, files, cluster) = (manifest.keys, manifest.images.len(), &cluster.name);
+    let without = manifest.describe_skipped();
     show(&format!(
-        "backed up {keys} keys of cluster '{cluster}' in {files} files: {}",
+        "backed up {keys} keys of cluster '{cluster}'{without} in {files} files: {}",
         dir.display()
     ))
 }
@@ -104,7 +160,9 @@ fn clear(dir: &Path) {
 
 /// A partition's copy, as far as it is pulled.
 struct Pull {
+    /// The number of its image file.
     number: usize,
+    partition: i64,
     token: String,
     keys: u64,
     path: PathBuf,
@@ -114,8 +172,8 @@ struct Pull {
 
 impl Pull {
     fn request(&self) -> Request {
-        let (number, position) = (self.number.to_string(), self.position.to_string());
-        request(&["CLUSTER", "IMAGE", &number, &self.token, &position])
+        let (partition, position) = (self.partition.to_string(), self.position.to_string());
+        request(&["CLUSTER", "IMAGE", &partition, &self.token, &position])
     }
 
     /// Appends the next piece. The file is opened for it: there may be thousands of them.
@@ -151,11 +209,12 @@ fn request(words: &[&str]) -> Request {
 /// Copies the cluster as of one moment: its keys and its functions.
 fn copy(
     asker: &mut Asker<'_>,
-    name: &str,
+    job: &Job<'_>,
     dir: &Path,
 ) -> Result<(Vec<Image>, Option<String>), Failure> {
+    job.wait_for_partitions(asker)?;
     let functions = functions::dump(asker)?;
-    let mut pulls = begin(asker, name, dir)?;
+    let mut pulls = begin(asker, job, dir)?;
     if functions::dump(asker)? != functions {
         return Err(Failure::Gone("the functions have changed at that moment".into()));
     }
@@ -179,13 +238,13 @@ fn copy(
 }
 
 /// Gives the copies up. Once: those that are not pulled are given up anyway.
-fn release(asker: &mut Asker<'_>, name: &str) {
-    let _ = asker.ask_once(&[request(&["CLUSTER", "RELEASE", name])]);
+fn release(asker: &mut Asker<'_>, job: &Job<'_>) {
+    let _ = asker.ask_once(&[job.request("RELEASE")]);
 }
 
 /// Begins the copies: of the moment at which this is answered, or just before.
-fn begin(asker: &mut Asker<'_>, name: &str, dir: &Path) -> Result<Vec<Pull>, Failure> {
-    let begin = [request(&["CLUSTER", "BACKUP", name])];
+fn begin(asker: &mut Asker<'_>, job: &Job<'_>, dir: &Path) -> Result<Vec<Pull>, Failure> {
+    let begin = [job.request("BACKUP")];
     let copies = loop {
         let why = match asker.ask_once(&begin).map(|answers| answers.into_iter().next()) {
             Ok(Some(Value::Array(copies))) => break copies,
@@ -194,21 +253,30 @@ fn begin(asker: &mut Asker<'_>, name: &str, dir: &Path) -> Result<Vec<Pull>, Fai
             Err(lost) => lost,
         };
         // Of two backups that wait for each other's copies, neither would ever begin.
-        release(asker, name);
+        release(asker, job);
+        job.wait_for_partitions(asker)?;
         asker.wait(&why)?;
     };
     asker.advanced();
     let mut pulls = Vec::new();
     for (number, copy) in copies.into_iter().enumerate() {
         let Value::Array(copy) = copy else { return Err(Failure::Final(said(&copy))) };
-        let [Value::Bulk(token), Value::Int(keys)] = copy.as_slice() else {
+        let [Value::Bulk(token), Value::Int(keys), Value::Int(partition)] = copy.as_slice() else {
             return Err(Failure::Final("an answer of the wrong kind".into()));
         };
         let token = String::from_utf8_lossy(token).into_owned();
         let (keys, path) = (keys.unsigned_abs(), dir.join(image_name(number)));
         // What an earlier moment left is of no use.
         File::create(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-        pulls.push(Pull { number, token, keys, path, position: 0, is_whole: false });
+        pulls.push(Pull {
+            number,
+            partition: *partition,
+            token,
+            keys,
+            path,
+            position: 0,
+            is_whole: false,
+        });
     }
     Ok(pulls)
 }
@@ -304,9 +372,9 @@ mod tests {
                 "BACKUP" => {
                     log.push("begun");
                     let mut reply = "*2\r\n".to_owned();
-                    for tables in &mut partitions {
+                    for (id, tables) in partitions.iter_mut().enumerate() {
                         let Begun { token, items } = tables.begin_backup(hex(2)).unwrap();
-                        reply += &format!("*2\r\n$16\r\n{token:016x}\r\n:{items}\r\n");
+                        reply += &format!("*3\r\n$16\r\n{token:016x}\r\n:{items}\r\n:{id}\r\n");
                     }
                     // Everything changes after the moment.
                     round += 1;
@@ -338,7 +406,7 @@ mod tests {
                 other => panic!("{other}"),
             }
         };
-        let taken = fake::cluster(&mut answer, |cluster| take(cluster, dir, patience));
+        let taken = fake::cluster(&mut answer, |cluster| take(cluster, dir, &[], patience));
         assert!(partitions.iter().all(|tables| tables.backup_backlog() == 0), "all is released");
         (taken, log)
     }

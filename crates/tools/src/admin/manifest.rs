@@ -3,6 +3,7 @@
 //! It names every image, with its length, its keys and its checksum, and has a checksum of its own:
 //! an entry that is lost or changed is noticed like a byte of an image.
 
+use quorate_commands::facts::runs;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::Write;
@@ -40,6 +41,9 @@ pub(super) struct Manifest {
     /// The libraries of functions, as `FUNCTION DUMP` has them, in Base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub functions: Option<String>,
+    /// The tables that `--skip-tables` left out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub skipped_tables: Vec<u8>,
 }
 
 /// What an image holds.
@@ -76,7 +80,23 @@ impl Manifest {
     pub(super) fn new(cluster: &str, taken_at_ms: u64, images: Vec<Image>) -> Manifest {
         let keys = images.iter().map(|image| image.keys).sum();
         let bytes = images.iter().map(|image| image.bytes).sum();
-        Manifest { cluster: cluster.to_owned(), taken_at_ms, keys, bytes, images, functions: None }
+        Manifest {
+            cluster: cluster.to_owned(),
+            taken_at_ms,
+            keys,
+            bytes,
+            images,
+            functions: None,
+            skipped_tables: Vec::new(),
+        }
+    }
+
+    /// Returns a phrase such as ` without tables 1, 2`, or nothing for a complete backup.
+    pub(super) fn describe_skipped(&self) -> String {
+        if self.skipped_tables.is_empty() {
+            return String::new();
+        }
+        format!(" without tables {}", runs(self.skipped_tables.iter().copied().map(u16::from)))
     }
 
     /// Writes it, so that it is there as a whole or not at all, whatever happens.

@@ -110,7 +110,11 @@ impl Verified<'_> {
                 "{why}; {done} of {keys} keys are restored, go on with: restore {dir} --from {done}"
             )
         })?;
-        show(&format!("restored {keys} keys of cluster '{name}' from {}", self.dir.display()))
+        let without = self.manifest.describe_skipped();
+        show(&format!(
+            "restored {keys} keys of cluster '{name}'{without} from {}",
+            self.dir.display()
+        ))
     }
 }
 

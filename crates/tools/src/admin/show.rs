@@ -38,7 +38,11 @@ pub(super) fn status(cluster: &Cluster, as_json: bool) -> Result<(), String> {
 
 /// Each partition with its leader's report, if one leads.
 fn partitions(cluster: &Cluster) -> BTreeMap<u64, Option<&Json>> {
-    let mut all: BTreeMap<u64, Option<&Json>> = BTreeMap::new();
+    // A partition whose nodes are all down has no report, but every status names its last leader.
+    let statuses = cluster.nodes.iter().filter_map(|node| node.status.as_ref());
+    let nodes = statuses.filter_map(|status| status["nodes"].as_array()).flatten();
+    let ids = nodes.filter_map(|node| node["leads"].as_array()).flatten().filter_map(Json::as_u64);
+    let mut all: BTreeMap<u64, Option<&Json>> = ids.map(|id| (id, None)).collect();
     for one in cluster.nodes.iter().flat_map(replicas) {
         let best = all.entry(one["id"].as_u64().unwrap_or_default()).or_default();
         let newer = best.is_none_or(|best| best["term"].as_u64() < one["term"].as_u64());
@@ -64,7 +68,9 @@ fn table(cluster: &Cluster) -> String {
         let tables = runs(tables.filter_map(|table| table.as_u64()?.try_into().ok()));
         let (replicas, durability) = (&class["replicas"], &class["durability"]);
         let durability = durability.as_str().unwrap_or("?");
-        text += &format!("tables {tables}: {replicas} replicas, {durability}\n");
+        let plural = if *replicas == 1 { "" } else { "s" };
+        let mode = class["mode"].as_str().unwrap_or("?");
+        text += &format!("tables {tables}: {mode}, {replicas} replica{plural}, {durability}\n");
     }
     text +=
         "\nNODE  CLIENTS AT             STATE     LEADS  HOLDS  LOG BYTES  SEGMENTS      SYNCS\n";
@@ -74,7 +80,7 @@ fn table(cluster: &Cluster) -> String {
             text += &format!("{:<5} {address:<22} silent\n", node.id);
             continue;
         };
-        let state = if status["formed"] == Json::Bool(true) { "serves" } else { "waits" };
+        let state = status["health"].as_str().unwrap_or("?");
         let held = replicas(node).count();
         let led = replicas(node).filter(|one| one["role"] == "leader").count();
         let log = |name: &str| status["log"][name].as_u64().unwrap_or_default();
@@ -87,6 +93,7 @@ fn table(cluster: &Cluster) -> String {
         );
     }
     text += "\nPARTITION  LEADER  TERM   COMMITTED     APPLIED   LOG BYTES      ITEMS  FOLLOWERS\n";
+    let mut has_displaced = false;
     for (id, leader) in partitions {
         let Some(leader) = leader else {
             text += &format!("{id:<9}  none\n");
@@ -96,6 +103,7 @@ fn table(cluster: &Cluster) -> String {
         let followers: Vec<String> =
             leader["followers"].as_array().into_iter().flatten().map(follower).collect();
         let wished = leader["preferred"] == leader["leader"];
+        has_displaced |= !wished;
         text += &format!(
             "{id:<9}  {:<6}  {:<4} {:>11} {:>11} {:>11} {:>10}  {}\n",
             format!("{}{}", leader["leader"], if wished { "" } else { "*" }),
@@ -106,6 +114,9 @@ fn table(cluster: &Cluster) -> String {
             number("items"),
             followers.join(", "),
         );
+    }
+    if has_displaced {
+        text += "\n* not the preferred leader\n";
     }
     text
 }

@@ -3,7 +3,7 @@
 //! One logged operation a partition has all of its replicas work out a digest at the same place of the log
 //! ([`quorate_store::tables`]). The digests come with the status of each node.
 
-use super::{Cluster, Node, ask, said, show};
+use super::{Cluster, Node, ask, availability, said, show};
 use quorate_resp::Value;
 use serde_json::Value as Json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +19,8 @@ type Digests = BTreeMap<u16, String>;
 
 /// Has all replicas work out their digests, and compares them.
 pub(super) fn compare(mut cluster: Cluster) -> Result<(), String> {
+    // A partition whose nodes are all down would be missing from the comparison.
+    let missing = availability::unavailable(&cluster.nodes);
     // It only tells this run from others.
     let token = format!("{:016x}", RandomState::new().hash_one(std::process::id()));
     let wanted = voters(&cluster);
@@ -39,7 +41,8 @@ pub(super) fn compare(mut cluster: Cluster) -> Result<(), String> {
         idle = if count(&seen) > count(&found) { 0 } else { idle + 1 };
         found = seen;
     }
-    tell(&wanted, &found)
+    tell(&wanted, &found)?;
+    if missing.is_empty() { Ok(()) } else { Err(availability::describe(&missing)) }
 }
 
 fn count(found: &BTreeMap<u64, Digests>) -> usize {

@@ -1,0 +1,62 @@
+//! The tables that a connection has written to, for `WAIT` and `WAITAOF`.
+//!
+//! A write is acknowledged only after it meets its table's guarantee. Both commands therefore reply
+//! at once, with the weakest guarantee among the tables that the connection wrote to.
+//!
+//! A script counts as a write to the table that was selected when it was called.
+
+use super::argv::Argv;
+use super::facts::{Facts, WriteGuarantee};
+use super::rename::table_index;
+use super::scripts::ScriptCommand;
+use super::spec::{Run, Spec, WRITE};
+use quorate_base::ids::{TableIndex, TableSet};
+
+/// The tables of one connection's writes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WrittenTables {
+    /// The tables written since the last `WAIT` or `WAITAOF`.
+    recent: TableSet,
+    /// The tables of the last `WAIT` or `WAITAOF`, so that a repeated call returns the same reply.
+    reported: TableSet,
+}
+
+impl WrittenTables {
+    /// Records a write to `table`.
+    #[inline]
+    pub fn insert(&mut self, table: TableIndex) {
+        self.recent.insert(table);
+    }
+
+    /// Records the tables that a command may write to while `selected` is the current table.
+    pub fn record(&mut self, spec: &Spec, argv: Argv<'_>, selected: TableIndex) {
+        if spec.flags & WRITE == 0 && !matches!(spec.run, Run::Script(ScriptCommand::Call(_))) {
+            return;
+        }
+        self.insert(selected);
+        let first_table_argument = match spec.name {
+            "flushall" => return TableIndex::all().for_each(|table| self.insert(table)),
+            "swapdb" => 1,
+            "move" => 2,
+            "copy" => 3,
+            _ => return,
+        };
+        let named = argv.from(first_table_argument).filter_map(|word| table_index(word).ok());
+        named.for_each(|table| self.insert(table));
+    }
+
+    /// Returns the guarantee that all writes since the previous call meet. Without such writes, it
+    /// repeats the previous result. Without any writes, it describes the `selected` table.
+    pub(super) fn guarantee(&mut self, selected: TableIndex, facts: &Facts) -> WriteGuarantee {
+        if !self.recent.is_empty() {
+            self.reported = std::mem::take(&mut self.recent);
+        }
+        let of = |table: TableIndex| facts.guarantees[table.index()];
+        let weakest = self.reported.iter().map(of).reduce(|a, b| WriteGuarantee {
+            followers: a.followers.min(b.followers),
+            is_logged: a.is_logged && b.is_logged,
+            is_synced: a.is_synced && b.is_synced,
+        });
+        weakest.unwrap_or_else(|| of(selected))
+    }
+}

@@ -1,0 +1,41 @@
+//! The partitions that no node can reach, according to the `/status` of the nodes that answer.
+
+use super::Node;
+use quorate_commands::facts::runs;
+use serde::Deserialize;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// One entry of `unavailable` in `/status`.
+#[derive(Debug, Deserialize)]
+pub(super) struct Unavailable {
+    partition: u16,
+    /// The tables that have keys in the partition.
+    pub(super) tables: Vec<u8>,
+    why: String,
+}
+
+/// Returns the partitions that all answering nodes report as unavailable.
+pub(super) fn unavailable(nodes: &[Node]) -> Vec<Unavailable> {
+    let statuses = nodes.iter().filter_map(|node| node.status.as_ref());
+    let lists = statuses.map(|status| Vec::deserialize(&status["unavailable"]).unwrap_or_default());
+    let common = lists.reduce(|mut common: Vec<Unavailable>, list| {
+        let listed: BTreeSet<u16> = list.iter().map(|one| one.partition).collect();
+        common.retain(|one| listed.contains(&one.partition));
+        common
+    });
+    common.unwrap_or_default()
+}
+
+/// Describes the partitions, grouped by tables and reason. For example: `partitions 20-23 of tables 1
+/// are unavailable (its leader, node 3, cannot be reached)`.
+pub(super) fn describe(partitions: &[Unavailable]) -> String {
+    let mut groups: BTreeMap<(&[u8], &str), Vec<u16>> = BTreeMap::new();
+    for Unavailable { partition, tables, why } in partitions {
+        groups.entry((tables, why)).or_default().push(*partition);
+    }
+    let lines = groups.into_iter().map(|((tables, why), partitions)| {
+        let (partitions, tables) = (runs(partitions), runs(tables.iter().copied().map(u16::from)));
+        format!("partitions {partitions} of tables {tables} are unavailable ({why})")
+    });
+    lines.collect::<Vec<_>>().join("; ")
+}

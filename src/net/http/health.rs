@@ -1,0 +1,132 @@
+//! The health endpoints. They need no credentials.
+//!
+//! | Path | Returns 200 if | Use |
+//! | --- | --- | --- |
+//! | `/livez` | the worker threads answer | restarting the process |
+//! | `/readyz` | the node is useful to clients | load balancers |
+//! | `/health` | the same as `/readyz`; the JSON body lists unavailable partitions | operators |
+//!
+//! `/livez` and `/readyz` follow etcd and Kubernetes: `?verbose` lists each check, `?exclude=NAME`
+//! skips one, and `/readyz/NAME` runs only one.
+
+use super::{Ask, Asks, answer, unavailable};
+use axum::Json;
+use axum::extract::{Path, Query};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use serde::Serialize;
+use serde_json::json;
+
+/// A node's health. The default value describes a node without problems.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Health {
+    /// The missing nodes, until the cluster has formed.
+    pub waiting_for: Option<Vec<u16>>,
+    /// Whether the node is shutting down.
+    pub is_stopping: bool,
+    /// Whether the node can serve no partition of the most replicated tables, and has been in that
+    /// state for longer than an election takes.
+    pub lacks_quorum: bool,
+    /// The partitions that the node cannot serve now.
+    pub unserved: Vec<Unserved>,
+}
+
+/// A partition that a node cannot serve.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Unserved {
+    /// The partition.
+    pub partition: u16,
+    /// The tables that have keys in it.
+    pub tables: Vec<u8>,
+    /// What is missing, in words.
+    pub why: String,
+}
+
+/// A check's name, and a function that returns the reason if the check fails.
+type Check = (&'static str, fn(&Health) -> Option<&'static str>);
+
+/// Every check fails if the workers do not answer, so this one tests nothing else.
+const WORKERS: Check = ("workers", |_| None);
+
+const LIVENESS: &[Check] = &[WORKERS];
+
+const READINESS: &[Check] = &[
+    WORKERS,
+    ("formed", |health| health.waiting_for.as_ref().map(|_| "waiting for the other nodes")),
+    ("quorum", |health| health.lacks_quorum.then_some("no quorum is reachable, see /health")),
+    ("shutdown", |health| health.is_stopping.then_some("the node is shutting down")),
+];
+
+impl Health {
+    /// Returns a one-word summary. A `ready` or `degraded` node passes `/readyz`.
+    pub fn status(&self) -> &'static str {
+        match self {
+            Health { is_stopping: true, .. } => "stopping",
+            Health { waiting_for: Some(_), .. } => "waiting",
+            Health { lacks_quorum: true, .. } => "unserved",
+            Health { unserved, .. } if !unserved.is_empty() => "degraded",
+            Health { .. } => "ready",
+        }
+    }
+}
+
+/// Returns whether `path` is a health endpoint.
+pub(super) fn is_endpoint(path: &str) -> bool {
+    path == "/health" || matches!(path.split('/').nth(1), Some("livez" | "readyz"))
+}
+
+type Parameters = Query<Vec<(String, String)>>;
+
+pub(super) async fn livez(asks: Asks, only: Option<Path<String>>, query: Parameters) -> Response {
+    probe(LIVENESS, &asks, only, query).await
+}
+
+pub(super) async fn readyz(asks: Asks, only: Option<Path<String>>, query: Parameters) -> Response {
+    probe(READINESS, &asks, only, query).await
+}
+
+pub(super) async fn summary(asks: Asks) -> Response {
+    let Some(health) = answer(&asks, Ask::Health).await else { return unavailable() };
+    let mut body = json!({ "status": health.status() });
+    if let Some(nodes) = &health.waiting_for {
+        body["for"] = json!(nodes);
+    } else if !health.unserved.is_empty() {
+        body["partitions"] = json!(health.unserved);
+    }
+    let is_ready = READINESS.iter().all(|(_, check)| check(&health).is_none());
+    let code = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    (code, Json(body)).into_response()
+}
+
+/// Runs the selected checks, and formats the result as etcd does.
+async fn probe(
+    checks: &'static [Check],
+    asks: &Asks,
+    only: Option<Path<String>>,
+    Query(query): Parameters,
+) -> Response {
+    let is_selected = |name: &str| only.as_ref().is_none_or(|Path(only)| only == name);
+    if !checks.iter().any(|(name, _)| is_selected(name)) {
+        let error = json!({ "error": "no such check: ?verbose on the parent path lists them" });
+        return (StatusCode::NOT_FOUND, Json(error)).into_response();
+    }
+    let health = answer(asks, Ask::Health).await;
+    let is_excluded =
+        |name: &str| query.iter().any(|(key, value)| key == "exclude" && value == name);
+    let (mut report, mut has_failed) = (String::new(), false);
+    for (name, check) in checks.iter().filter(|(name, _)| is_selected(name) && !is_excluded(name)) {
+        let failure = health.as_ref().map_or(Some("the node does not answer"), check);
+        has_failed |= failure.is_some();
+        report += &match failure {
+            Some(reason) => format!("[-]{name} failed: {reason}\n"),
+            None => format!("[+]{name} ok\n"),
+        };
+    }
+    if has_failed {
+        return (StatusCode::SERVICE_UNAVAILABLE, report).into_response();
+    }
+    if !query.iter().any(|(key, _)| key == "verbose") {
+        report.clear();
+    }
+    (report + "ok\n").into_response()
+}

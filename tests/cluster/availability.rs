@@ -1,0 +1,106 @@
+//! Health checks, backups and `WAIT` in a cluster whose tables have different replica counts.
+
+use crate::harness::{Cluster, PATIENCE, eventually, http};
+use crate::operations::{admin, done};
+
+/// Table 1 has partitions 12-23, table 2 has 24-59 (three replicas) and table 3 has 60-71.
+const TABLES: &str = "tables:
+  - { index: 1, replicas: 1, durability: none }
+  - { index: 2, mode: eventual, replicas: 3, durability: none }
+  - { index: 3, durability: interval }
+";
+
+fn wait_for_status(cluster: &Cluster, id: u16, status: &str) -> (u16, String) {
+    eventually(&format!("node {id} is {status}"), PATIENCE, || {
+        let answer = http(cluster.ports(id).http, "/health");
+        answer.filter(|(_, body)| body.contains(&format!(r#""status":"{status}""#)))
+    })
+}
+
+#[test]
+fn node_is_ready_while_it_reaches_a_quorum() {
+    let mut cluster = Cluster::start_with(TABLES);
+    let code = |cluster: &Cluster, id, path| http(cluster.ports(id).http, path).expect(path).0;
+    cluster.kill(3);
+    for id in [1, 2] {
+        let (health, body) = wait_for_status(&cluster, id, "degraded");
+        assert_eq!((health, code(&cluster, id, "/readyz")), (200, 200), "{body}");
+    }
+
+    // Node 1 still serves a third of table 1 and all of table 2.
+    cluster.kill(2);
+    assert_eq!(wait_for_status(&cluster, 1, "unserved").0, 503);
+    let paths = ["/readyz", "/readyz?exclude=quorum", "/livez"];
+    assert_eq!(paths.map(|path| code(&cluster, 1, path)), [503, 200, 200]);
+}
+
+#[test]
+fn backup_names_unavailable_partitions_and_can_skip_their_tables() {
+    let mut cluster = Cluster::start_with(TABLES);
+    let mut client = cluster.connect(1);
+    for table in 0..=4 {
+        assert_eq!(client.say(&format!("SELECT {table}")), "OK");
+        assert_eq!(client.say("MSET a 1 b 2"), "OK");
+    }
+    cluster.kill(3);
+    let out = eventually("only the partitions without a quorum lack a leader", PATIENCE, || {
+        let (_, out, _) = admin(&cluster, &["status"]);
+        (out.lines().filter(|line| line.ends_with("  none")).count() == 16).then_some(out)
+    });
+    let tables: Vec<&str> = out.lines().filter(|line| line.starts_with("tables ")).collect();
+    let expected = [
+        "tables 0, 4-15: strong, 3 replicas, sync",
+        "tables 1: strong, 1 replica, none",
+        "tables 2: eventual, 3 replicas, none",
+        "tables 3: strong, 3 replicas, interval",
+    ];
+    assert_eq!(tables, expected);
+
+    let folder = tempfile::TempDir::new().unwrap();
+    let dir = folder.path().to_str().unwrap();
+    let (code, _, err) = admin(&cluster, &["backup", dir, "--patience", "2"]);
+    assert_eq!(code, Some(1), "{err}");
+    for words in ["partitions 20-23 of tables 1", "node 3", "--skip-tables 1,2 ", "retrying"] {
+        assert!(err.contains(words), "{words}: {err}");
+    }
+    // Table 4 shares its partitions with table 0.
+    let out = done(&cluster, &["backup", dir, "--skip-tables", "1,2,4"]);
+    assert!(out.starts_with("backed up 4 keys") && out.contains("without tables 1-2, 4"), "{out}");
+
+    let mut other = Cluster::new(1);
+    other.start_all();
+    assert!(done(&other, &["restore", dir]).contains("without tables 1-2, 4"));
+    let mut client = other.connect(1);
+    for (table, keys) in ["2", "0", "0", "2", "0"].into_iter().enumerate() {
+        assert_eq!(client.say(&format!("SELECT {table}")), "OK");
+        assert_eq!(client.say("DBSIZE"), keys, "table {table}");
+    }
+}
+
+#[test]
+fn wait_counts_the_replicas_of_the_connections_writes() {
+    let cluster = Cluster::start_with(TABLES);
+    for (commands, wait, wait_aof) in [
+        ("PING", "1", "[1 1]"),
+        ("SET a 1", "1", "[1 1]"),
+        ("EVAL return(1) 0", "1", "[1 1]"),
+        ("SET a 1; SELECT 1; GET a; MGET a b", "1", "[1 1]"),
+        ("SELECT 1; SET a 1; SELECT 0; SET a 1", "0", "[0 0]"),
+        ("SELECT 1; SET a 1; WAIT 1 0; SELECT 0; SET a 1", "1", "[1 1]"),
+        ("SELECT 1; MSET a 1 b 2; SELECT 0", "0", "[0 0]"),
+        ("SELECT 1; BLPOP list 0.01; SELECT 0", "0", "[0 0]"),
+        ("SELECT 2; SET a 1", "0", "[0 0]"),
+        ("SELECT 3; SET a 1", "1", "[0 0]"),
+        ("COPY a c DB 1", "0", "[0 0]"),
+        ("MULTI; SELECT 1; SET a 1; SELECT 0; EXEC", "0", "[0 0]"),
+        ("SELECT 1; MULTI; SELECT 0; SET a 1; EXEC", "1", "[1 1]"),
+    ] {
+        let mut client = cluster.connect(1);
+        for command in commands.split(';') {
+            let reply = client.say(command);
+            assert!(!reply.starts_with('-'), "{command}: {reply}");
+        }
+        assert_eq!(client.say("WAIT 1 100"), wait, "{commands}");
+        assert_eq!(client.say("WAITAOF 0 1 100"), wait_aof, "{commands}");
+    }
+}
