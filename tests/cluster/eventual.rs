@@ -4,6 +4,7 @@ use crate::harness::{Client, Cluster, PATIENCE, eventually, show};
 use crate::operations::{admin, done};
 use std::collections::BTreeSet;
 use std::fs;
+use std::time::Instant;
 
 const EVENTUAL: &str = "{ mode: eventual, replicas: 3, durability: interval }";
 
@@ -404,6 +405,18 @@ tables: [ { index: 2, mode: eventual } ]";
         let replies = client.pipeline(&["MULTI", line, "EXEC"].map(str::to_owned));
         assert!(replies[2].contains("between tables of mode eventual"), "{line}: {replies:?}");
     }
+    // Only FLUSHALL reaches all copies, so nothing else may clear or swap an eventual table.
+    for lines in [
+        &["MULTI", "SWAPDB 0 2", "EXEC"][..],
+        &["MULTI", "SELECT 2", "FLUSHDB", "SELECT 0", "EXEC"],
+    ] {
+        let replies =
+            client.pipeline(&lines.iter().map(|line| (*line).to_owned()).collect::<Vec<_>>());
+        assert!(replies.concat().contains("mode eventual"), "{replies:?}");
+    }
+    let reply =
+        show(&client.ask(&["EVAL", "redis.call('select', 2) return redis.call('flushdb')", "0"]));
+    assert!(reply.contains("mode eventual"), "{reply}");
     assert_eq!((client.say("INCR key"), client.say("SELECT 2")), ("2".into(), "OK".into()));
     let reply = show(&client.ask(&["V.SET", "key", "", "x", "WRITE", "7"]));
     assert!(reply.starts_with("-NOREPLICAS 3 of the 7"), "{reply}");
@@ -413,4 +426,168 @@ tables: [ { index: 2, mode: eventual } ]";
         assert!(client.say(line).contains("64 MiB together"), "{line}");
     }
     assert_eq!(client.say("EXISTS long"), "0");
+}
+
+/// Waits until every copy has compared itself with the others since this call, and owes them nothing.
+fn wait_compared(cluster: &Cluster) {
+    let start = Instant::now();
+    eventually("all copies were compared", PATIENCE, || {
+        let is_done = |id: u16| {
+            let elapsed = start.elapsed().as_millis() as u64;
+            let status = cluster.status(id)?;
+            let replicas = status["replicas"].as_array()?.iter();
+            let mut copies = replicas.filter_map(|one| one["copies"].as_array()).flatten();
+            let is_recent = |ago: u64| ago < elapsed;
+            copies
+                .all(|copy| {
+                    copy["keys_owed"] == 0
+                        && copy["compared_ms_ago"].as_u64().is_some_and(is_recent)
+                })
+                .then_some(())
+        };
+        cluster.ids().try_for_each(is_done)
+    });
+}
+
+/// Runs `command` on each key. `{}` stands for the key.
+#[track_caller]
+fn for_all(client: &mut Client, keys: &[String], command: &str, expected: &str) {
+    let lines: Vec<String> = keys.iter().map(|key| command.replace("{}", key)).collect();
+    let replies = client.pipeline(&lines);
+    assert_eq!(replies.iter().find(|reply| *reply != expected), None, "{command}");
+}
+
+/// Returns the number of records on a node, including tombstones.
+fn records(cluster: &Cluster, id: u16) -> Option<u64> {
+    let status = cluster.status(id)?;
+    Some(status["replicas"].as_array()?.iter().filter_map(|one| one["items"].as_u64()).sum())
+}
+
+#[test]
+fn flushall_is_not_undone_by_pending_replication() {
+    let cluster = Cluster::start_networked_of(3, EVENTUAL);
+    let names: Vec<String> = (0..200).map(|n| format!("key:{n}")).collect();
+    let mut clients = [1, 2, 3].map(|id| cluster.connect(id));
+    // Node 1 coordinates the flush, so the flush overtakes the messages from node 2 to node 3.
+    for is_stalled in [false, true] {
+        cluster.network().cut(2, 3, is_stalled);
+        for_all(&mut clients[1], &names, "SET {} old", "OK");
+        assert_eq!(clients[0].say("FLUSHALL"), "OK");
+        assert_eq!(clients[1].say("SET key:0 new"), "OK");
+        cluster.network().heal();
+        wait_compared(&cluster);
+        let held = agreed(&cluster, &names);
+        assert_eq!((&held[0], held.iter().flatten().count()), (&set(["new"]), 1));
+    }
+}
+
+#[test]
+fn quorum_commands_work_on_missing_keys_and_right_after_a_flush() {
+    const MAJORITY: &str = "{ mode: eventual, replicas: 3, durability: interval }
+tables: [ { index: 0, read: 2, write: 2 }, { index: 1, read: 2, write: 2, conflict: merge } ]";
+    let cluster = Cluster::start_networked_of(3, MAJORITY);
+    let (mut one, mut three) = (cluster.connect(1), cluster.connect(3));
+    for n in 0..10 {
+        assert_eq!(one.say("FLUSHALL"), "OK");
+        assert_eq!(one.say(&format!("SET key {n}")), "OK");
+        assert_eq!(three.say("GET key"), format!("\"{n}\""));
+    }
+    for line in ["DEL a", "UNLINK b c", "EXPIRE d 10", "PERSIST e"] {
+        assert_eq!(one.say(line), "0", "{line}");
+    }
+    assert_eq!((one.say("GETDEL f"), one.say("GETEX g EX 5")), ("nil".into(), "nil".into()));
+    assert_eq!((one.say("DBSIZE"), one.say("SELECT 1")), ("1".into(), "OK".into()));
+    assert_eq!((one.say("SREM s x"), one.say("HDEL h x")), ("0".into(), "0".into()));
+}
+
+/// The survivors keep only their watermarks of the deletions, through a snapshot and a restart.
+#[test]
+fn tombstones_are_collected_while_a_node_is_dead_and_its_keys_stay_deleted() {
+    const BESIDE: &str = "{ mode: eventual, replicas: 3, durability: interval }
+tables: [ { index: 1, mode: strong } ]";
+    let mut cluster = Cluster::start_networked_of(3, BESIDE);
+    let old: Vec<String> = (0..100).map(|n| format!("old:{n}")).collect();
+    let long: Vec<String> = (0..2_000).map(|n| format!("{n:0>1000}")).collect();
+    let (mut client, mut strong) = (cluster.connect(1), cluster.connect(1));
+    // Each node collects the tombstones of the last keys once its watermarks cover node 3's writes.
+    let last: Vec<String> = old.iter().map(|key| format!("{{{key}}}last")).collect();
+    for_all(&mut cluster.connect(3), &[&old[..], &last].concat(), "SET {} 1", "OK");
+    agreed(&cluster, &last);
+    for_all(&mut cluster.connect(3), &last, "DEL {}", "1");
+    eventually("the watermarks cover the keys", PATIENCE, || {
+        cluster.ids().all(|id| records(&cluster, id) == Some(100)).then_some(())
+    });
+    cluster.kill(3);
+    for_all(&mut client, &old, "DEL {}", "1");
+    for_all(&mut client, &long[..1_000], "SET {} 1 PX 100", "OK");
+    for_all(&mut client, &long[1_000..], "SET {} 1", "OK");
+    for_all(&mut client, &long[1_000..], "DEL {}", "1");
+    assert_eq!(strong.say("SELECT 1"), "OK");
+    for id in [1, 2] {
+        assert_eq!(cluster.connect(id).say("CONFIG SET maxmemory 1000000"), "OK");
+    }
+    eventually("the tombstones are collected", PATIENCE, || {
+        [1, 2].iter().all(|id| records(&cluster, *id) == Some(0)).then_some(())
+    });
+    eventually("strong tables accept writes", PATIENCE, || {
+        (strong.say("SET k 1") == "OK").then_some(())
+    });
+
+    for id in [1, 2] {
+        let made: usize = cluster.connect(id).say("CLUSTER SNAPSHOT").parse().expect("a count");
+        eventually("the snapshots are written", PATIENCE, || {
+            (cluster.log(id).matches("snapshot of partition").count() >= made).then_some(())
+        });
+        cluster.kill(id);
+    }
+    cluster.start_all();
+    assert!(agreed(&cluster, &old).iter().all(BTreeSet::is_empty));
+}
+
+/// A copy that loses power or its disk gets a new writer id. Its earlier writes must stay collectable.
+#[test]
+fn tombstones_of_replaced_writers_are_collected() {
+    let mut cluster = Cluster::start_networked_of(3, EVENTUAL);
+    let names: Vec<String> = (0..50).map(|n| format!("key:{n}")).collect();
+    for loses_disk in [false, true] {
+        for_all(&mut cluster.connect(3), &names, "SET {} 1", "OK");
+        agreed(&cluster, &names);
+        cluster.kill(3);
+        match loses_disk {
+            true => fs::remove_dir_all(cluster.data(3)).expect("its disk is lost"),
+            false => cluster.edit_identity(3, "boot", "another"),
+        }
+        cluster.start_all();
+        assert!(agreed(&cluster, &names).iter().all(|values| *values == set(["1"])));
+        for_all(&mut cluster.connect(1), &names, "DEL {}", "1");
+        eventually("the tombstones are collected", PATIENCE, || {
+            cluster.ids().all(|id| records(&cluster, id) == Some(0)).then_some(())
+        });
+    }
+}
+
+/// The dots in the backup are below the watermarks of the cluster that made it.
+#[test]
+fn a_restore_brings_back_keys_whose_tombstones_were_collected() {
+    const BOTH: &str = "{ mode: eventual, replicas: 3, durability: interval }
+tables: [ { index: 3, conflict: merge } ]";
+    let cluster = Cluster::start_networked_of(3, BOTH);
+    let (names, mut client, mut merging) =
+        (["key".to_owned()], cluster.connect(1), cluster.connect(2));
+    assert_eq!((client.say("SET key 1"), merging.say("SELECT 3")), ("OK".into(), "OK".into()));
+    assert_eq!(merging.say("INCRBY n 7"), "7");
+    let folder = tempfile::TempDir::new().expect("a temporary folder");
+    let dir = folder.path().join("backup");
+    let dir = dir.to_str().expect("a path in UTF-8");
+    done(&cluster, &["backup", dir]);
+    assert_eq!((client.say("DEL key"), merging.say("DEL n")), ("1".into(), "1".into()));
+    eventually("the tombstones are collected", PATIENCE, || {
+        cluster.ids().all(|id| records(&cluster, id) == Some(0)).then_some(())
+    });
+    for arguments in [&["restore", dir][..], &["restore", dir, "--force"]] {
+        done(&cluster, arguments);
+        wait_compared(&cluster);
+        assert_eq!(agreed(&cluster, &names), [set(["1"])]);
+        assert_eq!(merging.say("GET n"), "\"7\"");
+    }
 }

@@ -100,8 +100,14 @@ pub enum Rule {
     PipelinesKeepOrder,
     /// A copy of an eventual table that has lost what it held writes under another name.
     LostCopiesAreRenamed,
-    /// A deleted key of an eventual table is forgotten once all copies have confirmed that it is.
-    FarewellsAreConfirmed,
+    /// A copy of an eventual table removes a tombstone only when its watermark covers the tombstone.
+    TombstonesWaitForTheWatermark,
+    /// A copy of an eventual table drops a write below its watermark unless it holds that write.
+    MergesRespectTheWatermark,
+    /// A flushed copy of an eventual table rejects the messages that were created before the flush.
+    FlushesChangeTheAddress,
+    /// A copy of an eventual table rejects the messages of retired writers.
+    RetiredWritersAreRejected,
     /// Copies of eventual tables look for what they differ in.
     CopiesAreCompared,
     /// What has expired by the clock of one copy of an eventual table is not deleted for the others.
@@ -116,7 +122,7 @@ pub enum Rule {
 
 impl Rule {
     /// Every rule.
-    pub const ALL: [Rule; 50] = [
+    pub const ALL: [Rule; 53] = [
         Rule::LocksAreAuthoritative,
         Rule::WoundThroughCoordinator,
         Rule::OlderWounds,
@@ -161,7 +167,10 @@ impl Rule {
         Rule::OutcomesAreRelayed,
         Rule::PipelinesKeepOrder,
         Rule::LostCopiesAreRenamed,
-        Rule::FarewellsAreConfirmed,
+        Rule::TombstonesWaitForTheWatermark,
+        Rule::MergesRespectTheWatermark,
+        Rule::FlushesChangeTheAddress,
+        Rule::RetiredWritersAreRejected,
         Rule::CopiesAreCompared,
         Rule::ExpiryIsNoDeletion,
         Rule::ExtensionsNeedTheirLocks,

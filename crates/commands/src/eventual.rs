@@ -10,11 +10,13 @@ use super::spec::{
     ADMIN, CommandGroup, DENYOOM, Data, Doc, FAST, KEY, NO_KEYS, READONLY, Spec, Split, WRITE, data,
 };
 use super::{Answer, Call, CommandError, SYNTAX, fallible};
-use quorate_base::ids::{Millis, PartitionId, TableIndex};
+use quorate_base::ids::{Millis, TableIndex};
+use quorate_base::rules::{Rule, kept};
 use quorate_batch::machine::Quorum;
-use quorate_batch::{Args, Op, OpCode, OpHead};
+use quorate_batch::{Args, Op};
 use quorate_store::eventual::context::Context;
 use quorate_store::eventual::copy::{EventualCopy, TreeNode};
+use quorate_store::eventual::progress::{CopyEnvelope, RoundSummary, take_u64};
 use quorate_store::eventual::record::{Record, RecordDigest, SIBLINGS_MAX, Sibling, SiblingRule};
 use quorate_store::item::{ItemRef, VALUE_BYTES_MAX};
 use quorate_store::number::parse_int;
@@ -25,6 +27,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 mod merging;
+pub mod messages;
 
 const fn doc(complexity: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
     Doc { group: CommandGroup::String, since: "1.0.0", complexity, summary, syntax }
@@ -40,17 +43,23 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc(SIBLINGS, "Replaces the values that a client has seen.", "key context value [WRITE copies]") },
     Spec { name: "v.del", arity: -3, flags: WRITE, keys: KEY, run: data(452, fallible!(v_del), Split::Single),
         doc: doc(SIBLINGS, "Deletes the values that a client has seen.", "key context [WRITE copies]") },
-    Spec { name: "v.merge", arity: -3, flags: WRITE | DENYOOM | ADMIN, keys: KEY, run: data(458, fallible!(v_add), Split::Single),
+    Spec { name: "v.merge", arity: -3, flags: WRITE | DENYOOM | ADMIN, keys: KEY, run: data(459, fallible!(v_add), Split::Single),
         doc: Doc { group: CommandGroup::Cluster, ..doc(SIBLINGS, "Adds what a backup holds of a key of an eventual table.", "key record [MORE record ...] [PIECES]") } },
 ];
 
 /// What copies ask of each other, and no client.
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
-    Spec { name: "(merge)", arity: 3, flags: WRITE | FAST, keys: KEY, run: data(453, fallible!(v_merge), Split::Single),
-        doc: doc(SIBLINGS, "Adds what another copy holds of a key.", "key record") },
+    Spec { name: "(merge)", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(453, fallible!(v_merge), Split::Single),
+        doc: doc(SIBLINGS, "Adds what another copy holds of a key.", "key record [envelope]") },
+    Spec { name: "(collect)", arity: 3, flags: WRITE | FAST, keys: KEY, run: data(460, fallible!(v_collect), Split::Single),
+        doc: doc(SIBLINGS, "Removes a deleted or expired key that the watermark covers.", "key horizon") },
+    Spec { name: "(summary)", arity: 3, flags: WRITE | FAST, keys: NO_KEYS, run: data(461, fallible!(v_summary), Split::Scan),
+        doc: doc("O(1)", "Advances a copy's watermark.", "summary envelope") },
+    Spec { name: "(old v.merge)", arity: -3, flags: WRITE, keys: KEY, run: data(458, fallible!(v_add_with_dots), Split::Single),
+        doc: doc(SIBLINGS, "Replays a V.MERGE from the log of an earlier version.", "key record [PIECES]") },
     Spec { name: "(forget)", arity: 3, flags: WRITE | FAST, keys: KEY, run: data(454, fallible!(v_forget), Split::Single),
-        doc: doc(SIBLINGS, "Forgets a deleted key that all copies know to be deleted.", "key digest") },
+        doc: doc(SIBLINGS, "Replays the removal of a tombstone from the log of an earlier version.", "key digest") },
     Spec { name: "(leaves)", arity: 2, flags: READONLY, keys: NO_KEYS, run: data(455, fallible!(v_leaves), Split::Scan),
         doc: doc("O(1)", "Returns the leaves of a copy's hash tree.", "digest") },
     Spec { name: "(leaf)", arity: 2, flags: READONLY, keys: NO_KEYS, run: data(456, fallible!(v_leaf), Split::Scan),
@@ -172,7 +181,7 @@ fn check_quorum(call: &Call<'_>, at: usize, word: &[u8]) -> Result<(), &'static 
 
 /// Runs a command on an eventual table.
 pub(super) fn run(spec: &'static Spec, data: &Data, call: &mut Call<'_>, rule: SiblingRule) {
-    if (450..=458).contains(&data.code.0) || spec.flags & super::spec::SCRIPTING != 0 {
+    if (450..=461).contains(&data.code.0) || spec.flags & super::spec::SCRIPTING != 0 {
         return (data.run)(call);
     }
     if rule != SiblingRule::Merged && run_plainly(spec, call) {
@@ -325,7 +334,7 @@ const TOO_LONG: &str = "ERR the values of a key of an eventual table have 64 MiB
 type RecordBytes<'a> = (&'a [u8], Option<Millis>);
 
 /// Keeps a key's record. One whose values have all gone counts as expired, so that ordinary commands pass it
-/// over; it is forgotten once all copies have it.
+/// over; it is removed once the watermark covers it.
 ///
 /// # Errors
 /// When it is longer than `most`: nothing has changed then.
@@ -362,6 +371,7 @@ fn write_bytes(
     }
     put(call, copy, key, record, most)?;
     copy.news.write(key, record.0);
+    copy.written_at = Some(call.now);
     Ok(())
 }
 
@@ -376,8 +386,7 @@ fn write(
 }
 
 fn bytes_of(copy: &EventualCopy, key: KeyRef<'_>, record: &Record) -> (Vec<u8>, Option<Millis>) {
-    let mut bytes = Vec::new();
-    record.write_to(&mut bytes);
+    let bytes = record.to_bytes();
     match copy.rules[key.table.index()] {
         Some(SiblingRule::Merged) => (bytes, record.merged_expiry()),
         _ => (bytes, record.expires()),
@@ -482,35 +491,44 @@ fn replace(call: &mut Call<'_>, value: Option<Vec<u8>>) -> Answer {
     })
 }
 
-/// The operation that adds a record to another copy of a key, or has the copy here forget it.
-pub fn telling(forgets: bool, partition: PartitionId, table: TableIndex, hash: u64) -> OpHead {
-    let code = OpCode(if forgets { 454 } else { 453 });
-    OpHead { code, partition, table, resp3: false, hash }
-}
-
-/// The operation that asks a copy for what it holds of a key.
-pub fn asking_for(partition: PartitionId, table: TableIndex, hash: u64) -> OpHead {
-    OpHead { code: OpCode(457), ..telling(false, partition, table, hash) }
-}
-
-/// The operation that asks a copy for the leaves of its hash tree.
-pub fn asking_leaves(partition: PartitionId) -> OpHead {
-    OpHead { code: OpCode(455), partition, table: TableIndex::default(), resp3: false, hash: 0 }
-}
-
-/// The operation that asks a copy for the keys below a node of its hash tree.
-pub fn asking_leaf(partition: PartitionId) -> OpHead {
-    OpHead { code: OpCode(456), ..asking_leaves(partition) }
+/// Checks the envelope of a replication message, and returns it if the message may be applied. For a
+/// message with a wrong address, replies with the current address.
+fn admit(
+    reply: &mut Reply<'_>,
+    copy: &mut EventualCopy,
+    envelope: &[u8],
+) -> Result<Option<CopyEnvelope>, &'static str> {
+    let envelope = CopyEnvelope::read(envelope).ok_or("ERR invalid envelope")?;
+    if envelope.to != copy.address() {
+        let mut address = Vec::new();
+        copy.address().write(&mut address);
+        reply.bulk(&address);
+        return Ok(None);
+    }
+    if copy.progress.is_retired(envelope.from) && kept(Rule::RetiredWritersAreRejected) {
+        return Err("ERR the sender has been replaced by a newer copy on its node");
+    }
+    copy.progress.add_writer(envelope.from);
+    Ok(Some(envelope))
 }
 
 /// Adds what another copy holds of the key, and frees the values that have expired: all that an empty record does.
 fn v_merge(call: &mut Call<'_>) -> Answer {
     let (key, told) = (call.key(), call.args.get(1));
     with_copy(call, |call, copy| {
+        // Only the logs of earlier versions have no envelopes.
+        if call.args.len() > 2 && admit(&mut call.reply, copy, call.args.get(2))?.is_none() {
+            return Ok(());
+        }
         let merges = copy.rules[key.table.index()] == Some(SiblingRule::Merged);
+        let none = Context::default();
+        let watermark = match kept(Rule::MergesRespectTheWatermark) {
+            true => copy.progress.watermark(),
+            false => &none,
+        };
         // As a rule one copy writes after the other, and what it says is all that there is.
         if !merges
-            && let Some(expires) = Record::succeeds(told, call.tables.content(key))
+            && let Some(expires) = Record::succeeds(told, call.tables.content(key), watermark)
             && expires.is_none_or(|expires| expires > call.now)
         {
             put(call, copy, key, (told, expires), VALUE_BYTES_MAX)?;
@@ -519,30 +537,80 @@ fn v_merge(call: &mut Call<'_>) -> Answer {
         }
         let other = Record::read_from(told).ok_or("ERR that is no record")?;
         let mut record = held(call, key);
-        let is_conflict =
-            !record.seen().covers(other.seen()) && !other.seen().covers(record.seen());
+        let is_deleted = |one: &Sibling| watermark.sees(one.dot) && !record.holds(one.dot);
+        let sender_is_stale = other.siblings().iter().any(is_deleted);
+        let was_absent = record.seen().is_empty();
+        let covered = record.cover(other.seen(), watermark);
+        let is_conflict = !record.siblings().is_empty()
+            && !record.seen().covers(other.seen())
+            && !other.seen().covers(record.seen());
         copy.conflicts += u64::from(is_conflict);
         let news = record.merge(&other);
         let freed = !merges && record.free_expired(call.now);
-        if news || freed {
+        let is_needless = was_absent && !news;
+        if (news || freed || covered) && !is_needless {
             let (bytes, expires) = bytes_of(copy, key, &record);
             put(call, copy, key, (&bytes, expires), VALUE_BYTES_MAX)?;
+        }
+        if sender_is_stale {
+            // The sender may have missed a deletion whose tombstone is gone.
+            copy.news.write(key, &record.to_bytes());
         }
         call.reply.int(i64::from(news));
         Ok(())
     })
 }
 
-/// What this copy holds of the key; nothing if it was never written here.
-fn v_held(call: &mut Call<'_>) -> Answer {
-    let key = call.key();
-    call.reply.bulk(call.tables.content(key));
+/// Adopts the summary of an anti-entropy round. A copy's own summary advances the watermark of its writes.
+fn v_summary(call: &mut Call<'_>) -> Answer {
+    let summary = RoundSummary::read(call.args.get(0)).ok_or("ERR invalid summary")?;
+    let copy = call.tables.eventual_mut().as_deref_mut().ok_or(STRONG)?;
+    if let Some(envelope) = admit(&mut call.reply, copy, call.args.get(1))? {
+        copy.progress.complete_round(envelope.from.node(), summary);
+        // Advancing on every summary would make idle copies exchange summaries for ever.
+        if envelope.from == copy.replica {
+            copy.progress.advance(copy.replica, call.now);
+        }
+        call.reply.int(1);
+    }
     Ok(())
 }
 
-/// Adds what a backup holds of the key, and has the other copies told. If the key was deleted since, its values are
-/// written anew: the deletion would cover them.
+/// Replies with this copy's address, its watermark, and its record of the key if it has one.
+fn v_held(call: &mut Call<'_>) -> Answer {
+    let copy = call.tables.eventual().ok_or(STRONG)?;
+    let mut bytes = Vec::new();
+    copy.address().write(&mut bytes);
+    copy.progress.watermark().write(&mut bytes);
+    bytes.extend_from_slice(call.tables.content(call.key()));
+    call.reply.bulk(&bytes);
+    Ok(())
+}
+
+/// Adds the values that a backup holds of the key as new writes. Their original dots may be below a
+/// watermark, where they would count as deleted.
 fn v_add(call: &mut Call<'_>) -> Answer {
+    add_from_backup(call, |record, other, copy, now, merges| match merges {
+        true => record.import_merged(other, copy.replica, now),
+        false => record.import(other, copy.replica, now),
+    })
+}
+
+/// Replays the `V.MERGE` of an earlier version, which kept the dots unless the key was deleted.
+fn v_add_with_dots(call: &mut Call<'_>) -> Answer {
+    add_from_backup(call, |record, other, copy, now, _| {
+        match record.siblings().is_empty() && !record.seen().is_empty() {
+            true => record.revive(other, copy.replica, now),
+            false => record.merge(other),
+        }
+    })
+}
+
+/// Validates the arguments of `V.MERGE`, and stores the key's record if `add` changes it.
+fn add_from_backup(
+    call: &mut Call<'_>,
+    add: fn(&mut Record, &Record, &EventualCopy, Millis, bool) -> bool,
+) -> Answer {
     let rule = call
         .tables
         .rule(call.table)
@@ -562,12 +630,7 @@ fn v_add(call: &mut Call<'_>) -> Answer {
     let key = call.key();
     with_copy(call, |call, copy| {
         let mut record = held(call, key);
-        let is_deleted = record.siblings().is_empty() && !record.seen().is_empty();
-        let news = match is_deleted {
-            true => record.revive(&other, copy.replica, call.now),
-            false => record.merge(&other),
-        };
-        if news {
+        if add(&mut record, &other, copy, call.now, merges) {
             // Replicas that merged concurrent writes may hold more than one client may write.
             let (bytes, expires) = bytes_of(copy, key, &record);
             write_bytes(call, copy, key, (&bytes, expires), VALUE_BYTES_MAX)?;
@@ -577,7 +640,29 @@ fn v_add(call: &mut Call<'_>) -> Answer {
     })
 }
 
-/// Forgets a key whose record still has this digest.
+/// Removes a key whose record is still garbage at the given expiry horizon.
+fn v_collect(call: &mut Call<'_>) -> Answer {
+    let horizon = take_u64(&mut call.args.get(1)).map(Millis).ok_or(SYNTAX)?;
+    let key = call.key();
+    with_copy(call, |call, copy| {
+        let record = Record::read_from(call.tables.content(key));
+        let is_garbage = record.is_some_and(|record| copy.is_garbage(key.table, &record, horizon));
+        if is_garbage {
+            remove(call, copy, key);
+        }
+        call.reply.int(i64::from(is_garbage));
+        Ok(())
+    })
+}
+
+fn remove(call: &mut Call<'_>, copy: &mut EventualCopy, key: KeyRef<'_>) {
+    copy.change((key.table, key.hash), call.tables.content(key), &[]);
+    // What has expired is removed by itself where it is met.
+    call.tables.put(key.table, key.hash, key.name, &[], Expires::Never);
+    call.tables.remove(key.table, key.hash, key.name);
+}
+
+/// Forgets a key whose record still has this digest. Only the logs of earlier versions contain this.
 fn v_forget(call: &mut Call<'_>) -> Answer {
     let key = call.key();
     with_copy(call, |call, copy| {
@@ -591,27 +676,26 @@ fn v_forget(call: &mut Call<'_>) -> Answer {
         };
         let forgets = !lives && !held.is_empty() && digest == *call.args.get(1);
         if forgets {
-            copy.change((key.table, key.hash), held, &[]);
-            // What has expired is removed by itself where it is met.
-            call.tables.put(key.table, key.hash, key.name, &[], Expires::Never);
-            call.tables.remove(key.table, key.hash, key.name);
+            remove(call, copy, key);
         }
         call.reply.int(i64::from(forgets));
         Ok(())
     })
 }
 
-/// The leaves of this copy's hash tree and the number of its keys, or nil if their digest is the one that is given.
+/// Replies with this copy's address and clock. Adds the leaves of its hash tree and the number of its keys,
+/// unless the leaves have the given digest.
 fn v_leaves(call: &mut Call<'_>) -> Answer {
     let copy = call.tables.eventual().ok_or(STRONG)?;
+    let mut bytes = Vec::new();
+    copy.address().write(&mut bytes);
+    bytes.extend_from_slice(&call.now.0.to_le_bytes());
     let leaves: Vec<u8> = copy.leaves().iter().flat_map(|leaf| leaf.to_le_bytes()).collect();
-    match call.tables.hasher().hash(&leaves).to_le_bytes() == *call.args.get(0) {
-        true => call.reply.nil(),
-        false => {
-            let keys = (call.tables.eventual_len() as u64).to_le_bytes();
-            call.reply.bulk(&[&leaves[..], &keys].concat());
-        }
+    if call.tables.hasher().hash(&leaves).to_le_bytes() != *call.args.get(0) {
+        bytes.extend_from_slice(&leaves);
+        bytes.extend_from_slice(&(call.tables.eventual_len() as u64).to_le_bytes());
     }
+    call.reply.bulk(&bytes);
     Ok(())
 }
 

@@ -11,7 +11,6 @@ use super::spec::{
     NOSCRIPT, Over, READONLY, Run, STALE, Spec, Split, WRITE, data,
 };
 use super::{Call, SYNTAX, info};
-use quorate_base::ids::TableIndex;
 use quorate_store::glob;
 
 const fn doc(
@@ -90,9 +89,7 @@ fn flushdb(call: &mut Call<'_>) {
 
 fn flushall(call: &mut Call<'_>) {
     if flush_options_are_right(call) {
-        for table in TableIndex::all() {
-            call.tables.clear(table);
-        }
+        call.tables.clear_all();
         call.reply.ok();
     }
 }

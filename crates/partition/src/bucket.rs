@@ -8,6 +8,7 @@
 //! Once the mailbox is empty, [`Bucket::flush`] gives every partition that has something to do its
 //! turn: whatever arrived together is proposed together, logged together and sent together.
 
+pub mod anti_entropy;
 pub mod copies;
 mod failback;
 mod in_place;
@@ -15,6 +16,7 @@ mod leadership;
 mod nodes;
 mod parking;
 pub mod quorum;
+mod tombstones;
 
 use copies::Copies;
 

@@ -565,11 +565,12 @@ impl<M: Machine> Partition<M> {
             }
         }
         self.snapshots.applied(entry.len());
-        if entry.is_empty() {
-            return Ok(());
-        }
+        // Also for the empty entry that begins a term: reads must already see the new writer id.
         if let Some(copy) = self.replica.tables_mut().eventual_mut() {
             copy.begin_term(term);
+        }
+        if entry.is_empty() {
+            return Ok(());
         }
         let mut answers = std::mem::take(&mut turn.answers);
         answers.waiting = turn.replies.bytes.len();

@@ -602,6 +602,16 @@ impl<M: Machine> Partition<M> {
         self.replica.expired().unwrap_or_default()
     }
 
+    /// Whether the last [`Partition::take_deleted`] reached the end of its table.
+    pub(crate) fn has_swept_deleted(&self) -> bool {
+        self.farewells.cursor == 0
+    }
+
+    /// Whether so many proposals are unapplied that background removals should pause.
+    pub(crate) fn has_long_backlog(&self) -> bool {
+        self.journal.as_ref().is_some_and(|journal| journal.backlog() > EXPIRE_BACKLOG_MAX)
+    }
+
     /// How many steps of active expiry look at all keys once.
     pub(crate) fn expiry_round(&self) -> usize {
         let tables = self.replica.tables();
@@ -613,9 +623,7 @@ impl<M: Machine> Partition<M> {
     /// may expire, and removes what has. Tells how many that was and whether the partition holds
     /// anything that may expire at all. Keys under a lock are left to their transaction.
     pub(crate) fn expire_some(&mut self, now: Now) -> Option<usize> {
-        if let Some(journal) = &self.journal
-            && (!journal.leads() || journal.backlog() > EXPIRE_BACKLOG_MAX)
-        {
+        if !self.is_led_here() || self.has_long_backlog() {
             return None;
         }
         let tables = self.replica.tables();

@@ -34,6 +34,7 @@ use quorate_batch::machine::{AnswerBytes, Machine, Scope, TooMuch, may_answer_to
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Laid, Layout, Op, Replies};
 use quorate_store::collection::Thresholds;
+use quorate_store::eventual::progress::CopyProgress;
 use quorate_store::key_state::KeyState;
 use quorate_store::pages::Damaged;
 use quorate_store::tables::Access;
@@ -140,6 +141,8 @@ pub struct Replica<M> {
     heard: Ends,
     /// The items of a snapshot that is being taken.
     snapshot: Option<u64>,
+    /// The replication state from the snapshot of an eventual copy, until the Bucket sets up the copy.
+    pub(crate) restored_progress: Option<Box<CopyProgress>>,
     /// Recycled.
     layout: Layout,
     /// Takes replies that no client waits for.
@@ -161,6 +164,7 @@ impl<M: Machine> Replica<M> {
             stamp: Millis(0),
             heard: Ends::default(),
             snapshot: None,
+            restored_progress: None,
             layout: Layout::default(),
             unheard: Vec::new(),
             machine: PhantomData,
@@ -534,7 +538,7 @@ impl<M: Machine> Replica<M> {
                 Applied::Done
             }
             Mutation::Expire(table, key) => {
-                // A key of an eventual table is forgotten when all copies know that it is gone.
+                // A key of an eventual table is removed only when the watermark covers it.
                 if self.locks_key(table, key) || self.tables.rule(table).is_some() {
                     return Applied::Refused;
                 }

@@ -6,7 +6,7 @@
 //! the keys they lock, votes, outcomes that are not confirmed everywhere, and what is over.
 //!
 //! ```text
-//! | "QRSN" | version | head | intent | .. | outcome | .. | ends | .. | items, pages | .. | end |
+//! | "QRSN" | version | head | intent | .. | outcome | .. | ends | .. | watermark | items, pages | .. | end |
 //! ```
 //!
 //! Each of these parts is a block of [`pages`].
@@ -230,6 +230,7 @@ impl<M: Machine> Restorer<M> {
             BlockKind::Page => self.on_page(content),
             BlockKind::Intent => self.on_state(|replica| replica.restore_intent(content)),
             BlockKind::Outcome => self.on_state(|replica| replica.restore_outcome(content)),
+            BlockKind::Watermark => self.on_state(|replica| replica.restore_progress(content)),
             BlockKind::Ends => self.on_state(|replica| replica.restore_ends(content)),
         };
         understood.map_or_else(|what| self.wrong(what), Ok)

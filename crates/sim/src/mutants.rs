@@ -23,9 +23,12 @@ enum CaughtBy {
 fn caught_by(rule: Rule) -> CaughtBy {
     use CaughtBy::{Copies, Scripted, Seeds, Struck};
     match rule {
-        Rule::LostCopiesAreRenamed | Rule::FarewellsAreConfirmed | Rule::CopiesAreCompared => {
-            Copies(0..100)
-        }
+        Rule::LostCopiesAreRenamed
+        | Rule::TombstonesWaitForTheWatermark
+        | Rule::MergesRespectTheWatermark
+        | Rule::FlushesChangeTheAddress
+        | Rule::CopiesAreCompared => Copies(0..100),
+        Rule::RetiredWritersAreRejected => Scripted(copies::a_lost_copy_sends_a_late_write),
         Rule::ExpiryIsNoDeletion => Scripted(copies::a_value_comes_from_a_clock_that_is_ahead),
         Rule::LocksAreAuthoritative
         | Rule::WoundThroughCoordinator

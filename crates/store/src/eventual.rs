@@ -11,4 +11,5 @@ pub mod context;
 pub mod copy;
 pub mod merging;
 pub mod news;
+pub mod progress;
 pub mod record;

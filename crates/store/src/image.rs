@@ -1,12 +1,13 @@
 //! An image: the items of a partition as a stream of bytes, to leave the cluster in a backup.
 //!
 //! ```text
-//! | "QRIM" | version | items, pages | .. | end |      blocks of pages
+//! | "QRIM" | version | watermark, if eventual | items, pages | .. | end |      blocks of pages
 //! ```
 //!
 //! It has no head and no transactions: a restore puts the items back by ordinary writes, wherever they
 //! belong there. Images of version 1 are read too.
 
+use super::eventual::progress::ImageWatermark;
 use super::pages::{
     BLOCK_BYTES, BLOCK_BYTES_MAX, BlockKind, PagedItem, PagesReader, checksum, read_value,
 };
@@ -32,6 +33,8 @@ pub struct ImageReader {
     pages: PagesReader,
     items: u64,
     ended: bool,
+    /// The watermark, once it is read, if the image is of a copy of eventual tables.
+    pub watermark: Option<ImageWatermark>,
 }
 
 impl ImageReader {
@@ -42,7 +45,7 @@ impl ImageReader {
 
     fn of_version(version: u8) -> ImageReader {
         let pages = PagesReader::of_version(version == 1, KeyHasher::unseeded());
-        ImageReader { pages, items: 0, ended: false }
+        ImageReader { pages, items: 0, ended: false, watermark: None }
     }
 
     /// Begins to read an image, by its prefix.
@@ -97,6 +100,10 @@ impl ImageReader {
                     _ => self.pages.page(content, count)?,
                 }
                 self.pages.take_unreadable().first().map_or(Ok(()), |key| Err(key.to_string()))
+            }
+            Some(BlockKind::Watermark) => {
+                self.watermark = Some(read_value(content)?);
+                Ok(())
             }
             Some(BlockKind::End) => {
                 let items: u64 = read_value(content)?;

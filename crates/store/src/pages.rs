@@ -93,6 +93,8 @@ pub enum BlockKind {
     End = 6,
     /// Some more of a value that is long.
     Page = 7,
+    /// The replication state of a copy of eventual tables.
+    Watermark = 8,
 }
 
 impl BlockKind {
@@ -106,6 +108,7 @@ impl BlockKind {
             BlockKind::Items,
             BlockKind::End,
             BlockKind::Page,
+            BlockKind::Watermark,
         ];
         kinds.into_iter().find(|kind| *kind as u8 == byte)
     }

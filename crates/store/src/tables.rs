@@ -224,7 +224,7 @@ impl Tables {
         self.eventual.as_deref()
     }
 
-    /// How many keys of the table are deleted, and kept until all copies of the table know.
+    /// How many tombstones the table holds.
     pub fn deleted(&self, table: TableIndex) -> usize {
         self.eventual.as_ref().map_or(0, |copy| copy.deleted(table))
     }
@@ -632,7 +632,7 @@ impl Tables {
     }
 
     /// Gives the key a string that is encoded so. It may have expired already: what is deleted in an eventual
-    /// table stays until all copies know.
+    /// table stays until the watermark covers it.
     pub fn put_encoded(
         &mut self,
         key: KeyRef<'_>,
@@ -753,10 +753,13 @@ impl Tables {
         let cleared = self.tables[table.index()].take();
         let stays = |table: &Table| table.is_copied() || table.len() > CLEARED_ITEMS_MAX;
         self.retired.extend(cleared.map(|table| *table).filter(stays));
-        if let Some(copy) = self.eventual.take() {
-            let mut fresh = EventualCopy::new(copy.replica, copy.rules, self);
-            fresh.writers = copy.writers;
-            self.eventual = Some(Box::new(fresh));
+    }
+
+    /// Removes all keys of all tables. This is the only way to clear an eventual table.
+    pub fn clear_all(&mut self) {
+        TableIndex::all().for_each(|table| self.clear(table));
+        if let Some(copy) = &mut self.eventual {
+            copy.flush();
         }
     }
 

@@ -6,6 +6,7 @@
 mod asker;
 mod availability;
 mod backup;
+mod copies;
 #[cfg(test)]
 mod fake;
 mod functions;

@@ -6,28 +6,24 @@ use super::messages::{Answer, CopyTold, Execute};
 use crate::actors::book::Book;
 use actix::{Addr, AsyncContext, Context, Handler, Message};
 use quorate_base::ids::PartitionId;
-use quorate_batch::{Batch, OpHead, Part, Replies};
-use quorate_commands::eventual;
+use quorate_batch::{Batch, Replies};
+use quorate_commands::eventual::messages;
+use quorate_partition::bucket::anti_entropy::{RepairId, RepairRequest};
 use quorate_partition::bucket::copies::Told;
+use quorate_store::eventual::progress::CopyReply;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// The leaves of another copy.
-#[derive(Message)]
-#[rtype(result = "Vec<u64>")]
-pub(super) struct CompareLeaves {
-    between: (PartitionId, PartitionId),
-    leaves: Vec<u8>,
-}
-
-/// The keys that another copy has in a leaf.
+/// The reply to a request of an anti-entropy round.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub(super) struct CompareLeaf {
-    between: (PartitionId, PartitionId),
-    leaf: u64,
-    keys: Vec<u8>,
+pub(super) struct RepairReply {
+    id: RepairId,
+    /// The hash tree node whose keys were requested; `None` for the leaves.
+    node: Option<u64>,
+    /// `None` if the request failed.
+    reply: Option<Vec<u8>>,
 }
 
 impl Bucket {
@@ -39,15 +35,15 @@ impl Bucket {
         }
     }
 
-    /// Forgets what all copies know to be deleted, and looks for what they differ in.
+    /// Collects tombstones and drives the anti-entropy rounds.
     pub(super) fn tend_copies(&mut self) {
         let (Some(own), Some(local)) = (&self.own, &self.local) else { return };
         let (own, book) = (own.clone(), local.book.clone());
-        let now = self.now();
-        let told = self.core.forget_deleted(now);
+        let now = self.look();
+        let told = self.core.collect_garbage(now);
         self.tell(told, &book);
-        for (between, digest) in self.core.copies_to_compare(now) {
-            actix_rt::spawn(compare(own.clone(), book.clone(), between, digest));
+        for (id, request) in self.core.repair_requests(now) {
+            actix_rt::spawn(repair(own.clone(), book.clone(), id, request));
         }
     }
 
@@ -75,19 +71,22 @@ const BATCH_BYTES: usize = 4 << 20;
 struct Telling {
     batch: Batch,
     bytes: usize,
-    /// Between which copies, up to which operation. None: nobody waits to hear whether it arrived.
-    parts: Vec<(Option<(PartitionId, PartitionId)>, usize)>,
+    /// For each message: its copies, its number, and the end of its operations in the batch.
+    parts: Vec<((PartitionId, PartitionId), u64, usize)>,
 }
 
 impl Telling {
     fn add(&mut self, told: &Told) {
-        for (key, record) in told.records.iter().flat_map(|news| news.iter()) {
-            let head = eventual::telling(told.forgets, told.to, key.table, key.hash);
-            self.batch.push(head, [key.name, record]);
-            self.bytes += key.name.len() + record.len();
-        }
-        let between = (!told.forgets).then_some((told.from, told.to));
-        self.parts.push((between, self.batch.len()));
+        let Told { from, to, number, envelope, records, collected, summary } = told;
+        messages::push_all(
+            &mut self.batch,
+            (*to, *envelope),
+            records,
+            collected,
+            summary.as_deref(),
+        );
+        self.bytes += records.iter().map(|news| news.bytes()).sum::<usize>() + collected.bytes();
+        self.parts.push(((*from, *to), *number, self.batch.len()));
     }
 
     fn leave(self, way: usize, own: &Addr<Bucket>, book: &Book) {
@@ -98,16 +97,14 @@ impl Telling {
         let (own, answer) = (own.clone(), execute(book, way, batch));
         actix_rt::spawn(async move {
             let replies = answer.await;
-            let is_done = |at| {
-                let reply = replies.as_ref().map(|replies| replies.part(at));
-                matches!(reply, Some(Part::Answered([b':', ..])))
-            };
-            let mut from = 0;
-            for (between, to) in parts {
-                if let Some(between) = between {
-                    own.do_send(CopyTold { between, arrived: (from..to).all(is_done) });
+            let mut start = 0;
+            for (between, number, end) in parts {
+                let outcome = |replies| messages::outcome(replies, start..end);
+                let reply = replies.as_ref().map_or(CopyReply::Failed, outcome);
+                if between.0 != between.1 {
+                    own.do_send(CopyTold { between, number, reply });
                 }
-                from = to;
+                start = end;
             }
         });
     }
@@ -126,50 +123,43 @@ pub(super) async fn ask(book: &Book, copy: PartitionId, batch: Batch) -> Option<
     execute(book, book.route(copy), batch).await
 }
 
-/// Asks a copy something that is answered with a string, or with nil: that is an empty one.
-pub(super) async fn ask_one(book: &Book, head: OpHead, word: &[u8]) -> Option<Vec<u8>> {
-    let mut batch = Batch::new();
-    batch.push(head, std::iter::once(word));
-    let replies = ask(book, head.partition, batch).await?;
-    let Part::Answered(reply) = replies.part(0) else { return None };
-    if reply == b"$-1\r\n" {
-        return Some(Vec::new());
-    }
-    let reply = reply.strip_prefix(b"$")?.strip_suffix(b"\r\n")?;
-    let end = reply.iter().position(|byte| *byte == b'\n')?;
-    Some(reply[end + 1..].to_vec())
+/// Sends a copy one operation and returns the string in the reply; `None` if the request fails.
+async fn ask_one(book: &Book, copy: PartitionId, batch: Batch) -> Option<Vec<u8>> {
+    let replies = ask(book, copy, batch).await?;
+    messages::string(replies.part(0)).map(<[u8]>::to_vec)
 }
 
-/// Finds out what the copy here has that another one lacks.
-async fn compare(
-    own: Addr<Bucket>,
-    book: Arc<Book>,
-    between: (PartitionId, PartitionId),
-    digest: [u8; 8],
-) -> Option<()> {
-    let leaves = ask_one(&book, eventual::asking_leaves(between.1), &digest).await?;
-    for leaf in own.send(CompareLeaves { between, leaves }).await.ok()? {
-        let head = eventual::asking_leaf(between.1);
-        let keys = ask_one(&book, head, leaf.to_string().as_bytes()).await?;
-        own.send(CompareLeaf { between, leaf, keys }).await.ok()?;
-    }
-    Some(())
-}
-
-impl Handler<CompareLeaves> for Bucket {
-    type Result = Vec<u64>;
-
-    fn handle(&mut self, theirs: CompareLeaves, _: &mut Context<Self>) -> Vec<u64> {
-        let now = self.now();
-        self.core.differing_leaves(theirs.between, &theirs.leaves, now)
+/// Sends the requests of an anti-entropy round one at a time, and stops at the first failure.
+async fn repair(own: Addr<Bucket>, book: Arc<Book>, id: RepairId, request: RepairRequest) {
+    let copy = id.between.1;
+    match request {
+        RepairRequest::Leaves(digest) => {
+            let reply = ask_one(&book, copy, messages::leaves(copy, digest)).await;
+            own.do_send(RepairReply { id, node: None, reply });
+        }
+        RepairRequest::Keys(nodes) => {
+            for node in nodes {
+                let reply = ask_one(&book, copy, messages::keys_below(copy, node)).await;
+                let has_failed = reply.is_none();
+                if own.send(RepairReply { id, node: Some(node), reply }).await.is_err()
+                    || has_failed
+                {
+                    return;
+                }
+            }
+        }
     }
 }
 
-impl Handler<CompareLeaf> for Bucket {
+impl Handler<RepairReply> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, theirs: CompareLeaf, _: &mut Context<Self>) {
-        self.core.compare_leaf(theirs.between, theirs.leaf, &theirs.keys);
+    fn handle(&mut self, RepairReply { id, node, reply }: RepairReply, _: &mut Context<Self>) {
+        let now = self.now();
+        match node {
+            None => self.core.on_leaves(id, reply.as_deref(), now),
+            Some(node) => self.core.on_keys(id, node, reply.as_deref(), now),
+        }
     }
 }
 
@@ -178,7 +168,7 @@ impl Handler<CopyTold> for Bucket {
 
     fn handle(&mut self, told: CopyTold, _: &mut Context<Self>) {
         let now = self.now();
-        self.core.copy_told(told.between, told.arrived, now);
+        self.core.copy_told(told.between, told.number, told.reply, now);
     }
 }
 

@@ -25,6 +25,7 @@ use quorate_consensus as consensus;
 use quorate_partition::Partition;
 use quorate_partition::snapshots::FromArchive;
 use quorate_pubsub::announcements::Announcement;
+use quorate_store::eventual::progress::CopyReply;
 use quorate_store::waiters::Waiter;
 use quorate_txn::protocol::{Ticket, ToPartition};
 use std::sync::Arc;
@@ -118,8 +119,10 @@ pub fn not_executed(batch: &Batch) -> Replies {
 pub struct CopyTold {
     /// The partition here, and the copy.
     pub between: (PartitionId, PartitionId),
-    /// Whether it has them.
-    pub arrived: bool,
+    /// The number of the message.
+    pub number: u64,
+    /// The outcome.
+    pub reply: CopyReply,
 }
 
 /// Batches of this arbiter's Sessions lie in the submission queue.

@@ -1,23 +1,40 @@
 //! Waiting for other copies of eventual tables, before a read and after a write.
 
-use super::copies::{ask, ask_one};
+use super::copies::ask;
 use super::{Asker, Bucket, not_executed};
 use crate::actors::book::Book;
-use actix::{Context, Handler, Message};
+use actix::{Addr, Context, Handler, Message};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::machine::Machine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Part, Replies};
-use quorate_commands::{Redis, eventual};
+use quorate_commands::Redis;
+use quorate_commands::eventual::messages::{self, RemoteRecord};
 use quorate_partition::bucket::Executed;
 use quorate_partition::bucket::quorum::{Consulted, Moment};
-use quorate_store::tables::KeyHasher;
+use quorate_store::eventual::progress::{CopyAddress, CopyEnvelope, CopyReply};
+use quorate_store::tables::{KeyHasher, KeyRef};
 use std::collections::BTreeMap;
+use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// Batches that wait until other copies were looked at, at most: more are refused.
 const WAITING_MAX: usize = 10_000;
+
+/// The pause between attempts while a copy applies a flush or replays its log.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// A remote copy has rejected a write and returned its current address.
+#[derive(Message)]
+#[rtype(result = "Option<(CopyEnvelope, Vec<u8>)>")]
+struct Readdress {
+    between: (PartitionId, PartitionId),
+    address: CopyAddress,
+    table: TableIndex,
+    key: Vec<u8>,
+}
 
 /// Batches whose keys are being asked of other copies.
 #[derive(Debug, Default)]
@@ -93,7 +110,7 @@ impl Bucket {
             let (mut merges, mut refused) = (Batch::new(), Refused::new());
             let answers = consulted.iter().map(|one| read(one, &book, hasher, until));
             let answers = futures::future::join_all(answers).await;
-            for (one, records) in consulted.iter().zip(answers) {
+            for (one, (address, records)) in consulted.iter().zip(answers) {
                 if records.len() < one.needed {
                     let (few, wanted) = (records.len() + 1, one.needed + 1);
                     let why = format!(
@@ -101,13 +118,14 @@ impl Bucket {
                     );
                     refused.insert(one.index, format!("-NOREPLICAS {why}\r\n").into());
                 }
-                let held = &one.held;
-                let head = eventual::telling(false, one.own, held.table, hasher.hash(&held.key));
-                for record in records.iter().filter(|record| !record.is_empty()) {
-                    if *record != held.record {
-                        merges.push(head, [&held.key[..], &record[..]]);
-                    }
-                }
+                let local = (one.own, address);
+                messages::push_read_repairs(
+                    &mut merges,
+                    local,
+                    key_of(one, hasher),
+                    &one.held.record,
+                    &records,
+                );
             }
             own.do_send(Advice { number, merges, refused });
         });
@@ -130,17 +148,17 @@ impl Bucket {
 
     /// Answers a batch: once other copies have what it has written, if that is wanted.
     pub(super) fn give(&self, batch: Batch, replies: Replies, asker: Asker) {
-        let Some(local) = self.local.as_ref().filter(|_| self.own.is_some()) else {
+        let (Some(own), Some(local)) = (&self.own, &self.local) else {
             return asker.give(batch, replies);
         };
         let consulted = self.core.consulted(&batch, &replies, Moment::After);
         if consulted.is_empty() {
             return asker.give(batch, replies);
         }
-        let (book, hasher) = (local.book.clone(), self.setup.hasher);
+        let (own, book, hasher) = (own.clone(), local.book.clone(), self.setup.hasher);
         let until = Instant::now() + self.setup.limits.failover_wait;
         actix_rt::spawn(async move {
-            let told = consulted.iter().map(|one| write(one, &book, hasher, until));
+            let told = consulted.iter().map(|one| write(one, &own, &book, hasher, until));
             let told = futures::future::join_all(told).await;
             let few = consulted.iter().zip(told).filter(|(one, told)| *told < one.needed);
             let refused: Refused = few
@@ -165,43 +183,92 @@ impl Bucket {
     }
 }
 
-/// What other copies hold of a key, of as many as are needed or answer in time.
-async fn read(one: &Consulted, book: &Book, hasher: KeyHasher, until: Instant) -> Vec<Vec<u8>> {
-    let held = &one.held;
-    let mut asked: FuturesUnordered<_> = one
-        .others
-        .iter()
-        .map(|copy| {
-            let head = eventual::asking_for(*copy, held.table, hasher.hash(&held.key));
-            ask_one(book, head, &held.key)
-        })
-        .collect();
-    let mut records = Vec::new();
+/// Sends a copy one operation, and repeats it while the copy's node is up but does not serve the copy yet.
+/// The caller sets the timeout.
+async fn ask_when_ready(
+    book: &Book,
+    copy: PartitionId,
+    batch: impl Fn() -> Batch,
+) -> Option<Replies> {
+    loop {
+        let replies = ask(book, copy, batch()).await?;
+        if replies.part(0) != Part::NotLeader {
+            return Some(replies);
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+fn key_of(one: &Consulted, hasher: KeyHasher) -> KeyRef<'_> {
+    KeyRef { table: one.held.table, hash: hasher.hash(&one.held.key), name: &one.held.key }
+}
+
+/// Returns the local copy's address before the read, and the records of as many other copies as are needed
+/// or reply in time.
+async fn read(
+    one: &Consulted,
+    book: &Book,
+    hasher: KeyHasher,
+    until: Instant,
+) -> (CopyAddress, Vec<RemoteRecord>) {
+    let fetch = |copy: PartitionId| async move {
+        let replies =
+            ask_when_ready(book, copy, || messages::held(copy, key_of(one, hasher))).await?;
+        RemoteRecord::read(messages::string(replies.part(0))?)
+    };
+    let (mut address, mut records) = (one.address, Vec::new());
+    if one.may_be_flushed {
+        // The local read waits for the flush. Repairs for the earlier address would be rejected.
+        let Ok(Some(local)) = timeout_at(until, fetch(one.own)).await else {
+            return (address, records);
+        };
+        address = local.address;
+    }
+    let mut asked: FuturesUnordered<_> = one.others.iter().map(|(copy, _)| fetch(*copy)).collect();
     while records.len() < one.needed
         && let Ok(Some(record)) = timeout_at(until, asked.next()).await
     {
         records.extend(record);
     }
-    records
+    (address, records)
 }
 
 /// Tells other copies what was written, and returns how many have it: as many as are needed, or those that
 /// confirm it in time.
-async fn write(one: &Consulted, book: &Book, hasher: KeyHasher, until: Instant) -> usize {
-    let held = &one.held;
-    let mut told: FuturesUnordered<_> = one
-        .others
-        .iter()
-        .map(|copy| {
-            let head = eventual::telling(false, *copy, held.table, hasher.hash(&held.key));
-            let mut batch = Batch::new();
-            batch.push(head, [&held.key[..], &held.record[..]]);
-            async move {
-                let replies = ask(book, *copy, batch).await?;
-                matches!(replies.part(0), Part::Answered([b':', ..])).then_some(())
+async fn write(
+    one: &Consulted,
+    own: &Addr<Bucket>,
+    book: &Book,
+    hasher: KeyHasher,
+    until: Instant,
+) -> usize {
+    let key = key_of(one, hasher);
+    let send = |copy: PartitionId, to: CopyAddress| async move {
+        let first = CopyEnvelope { from: one.address.writer, to };
+        let mut retry: Option<(CopyEnvelope, Vec<u8>)> = None;
+        loop {
+            let (envelope, record) = retry
+                .as_ref()
+                .map_or((first, &one.held.record), |(envelope, record)| (*envelope, record));
+            let merge = || {
+                let mut batch = Batch::new();
+                messages::push_merge(&mut batch, copy, key, record, &envelope.to_bytes());
+                batch
+            };
+            let address = match messages::outcome(&ask_when_ready(book, copy, merge).await?, 0..1) {
+                CopyReply::Applied => return Some(()),
+                CopyReply::Failed => return None,
+                CopyReply::Misaddressed(address) => address,
+            };
+            let (between, table, key) = ((one.own, copy), key.table, key.name.to_vec());
+            retry = own.send(Readdress { between, address, table, key }).await.ok()?;
+            if retry.is_none() {
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
-        })
-        .collect();
+        }
+    };
+    let mut told: FuturesUnordered<_> =
+        one.others.iter().map(|(copy, to)| send(*copy, *to)).collect();
     let mut done = 0;
     while done < one.needed
         && let Ok(Some(confirmed)) = timeout_at(until, told.next()).await
@@ -209,6 +276,14 @@ async fn write(one: &Consulted, book: &Book, hasher: KeyHasher, until: Instant) 
         done += usize::from(confirmed.is_some());
     }
     done
+}
+
+impl Handler<Readdress> for Bucket {
+    type Result = Option<(CopyEnvelope, Vec<u8>)>;
+
+    fn handle(&mut self, rejected: Readdress, _: &mut Context<Self>) -> Self::Result {
+        self.core.readdress(rejected.between, rejected.address, (rejected.table, &rejected.key))
+    }
 }
 
 impl Handler<Advice> for Bucket {

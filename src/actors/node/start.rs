@@ -543,6 +543,8 @@ impl Plan {
 fn strength(class: Class) -> Strength {
     let survives = match class.durability {
         Durability::None => Survives::Nothing,
+        // A copy that lost a prepared FLUSHALL with its power would send the flushed keys to the others.
+        Durability::Interval if class.is_eventual() => Survives::Power,
         Durability::Interval => Survives::Process,
         Durability::Sync => Survives::Power,
     };

@@ -15,6 +15,7 @@ use quorate_batch::machine::Machine;
 use quorate_batch::{Batch, OpHead};
 use quorate_store::eventual::context::{Context, Dot};
 use quorate_store::eventual::copy::EventualCopy;
+use quorate_store::eventual::progress::CopyProgress;
 use quorate_store::eventual::record::SiblingRule;
 use quorate_store::image::{IMAGE_BLOCK_BYTES, ImageReader};
 use quorate_store::packed::{Element, PackedMut};
@@ -44,7 +45,8 @@ impl TestPartition {
         let mut tables = Tables::new(KeyHasher::unseeded());
         if rule.is_some() {
             let replica = ReplicaId::new(NodeId(1), 1);
-            tables.set_eventual(EventualCopy::new(replica, [rule; TABLES], &tables));
+            let (owner, progress) = ((replica, PartitionId(0)), CopyProgress::default());
+            tables.set_eventual(EventualCopy::new(owner, progress, [rule; TABLES], &tables));
         }
         TestPartition { tables, rule }
     }

@@ -3,20 +3,26 @@
 //! A copy that has taken a write owes it to the others. What was written just now is told as it was written. If
 //! another copy cannot be told soon, the key is remembered, and not the write: when its turn comes, the key's
 //! record as it is then has all that is to be told, however often it was written. What a copy owes is in memory
-//! alone. If its process ends, or it owes too much, the copies find out what they differ in: from time to time
-//! each asks each other for the leaves of its hash tree, and owes what it has in leaves that differ.
+//! alone. If its process ends, or it owes too much, anti-entropy finds the differences.
+//!
+//! Every message carries the receiver's address, which a flush changes. A flush locks all copies before any
+//! of them commits, and a sender learns addresses only while it has no pending transaction. A sender that
+//! knows a post-flush address has therefore applied the flush itself.
 
 use super::Bucket;
+use super::anti_entropy::RepairRound;
+use super::tombstones::TombstoneCollector;
 use crate::Partition;
-use quorate_base::ids::{Incarnation, Now, PartitionId, TABLES, TableIndex, WriterName};
+use quorate_base::ids::{Incarnation, Millis, Now, PartitionId, TABLES, TableIndex, WriterName};
 use quorate_base::rules::{Rule, kept};
 use quorate_batch::machine::{Machine, Quorum};
 use quorate_consensus::ReplicaId;
-use quorate_store::eventual::copy::{EventualCopy, LEAF_BITS, TreeNode};
+use quorate_store::eventual::copy::EventualCopy;
 use quorate_store::eventual::news::News;
-use quorate_store::eventual::record::{Record, RecordDigest, SiblingRule};
-use quorate_store::varint::take_bytes;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use quorate_store::eventual::progress::{CopyAddress, CopyEnvelope, CopyReply, RoundSummary};
+use quorate_store::eventual::record::SiblingRule;
+use quorate_store::tables::Tables;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Keys that are told at once.
@@ -32,51 +38,110 @@ const OWED_MAX: usize = 100_000;
 const PACE_MS: u64 = 5;
 /// How long to wait after a copy was not reached, in ms.
 const RETRY_MS: u64 = 100;
-/// How often a copy is compared with another, in ms; and how often while it is written to all the time, when
-/// the two never hold the same.
-const COMPARE_MS: u64 = 1_000;
-const COMPARE_BUSY_MS: u64 = 10_000;
-/// Nodes of the hash tree that are looked into at once.
-const NODES_MAX: usize = 256;
-/// Keys below one of them, about: as many lie in one piece of a table.
-const NODE_KEYS: u64 = 512;
-/// Leaves below a node that make it worth a look.
-const LEAVES_TOGETHER: usize = 4;
-/// Keys that are forgotten at once.
-const FORGOTTEN_MAX: usize = 2_000;
-/// Deleted keys that are about to be forgotten.
-const FAREWELLS_MAX: usize = 500_000;
-/// For how long a deleted key is kept once all copies know, in ms: longer than any message is on its way.
-const KEPT_MS: u64 = 60_000;
+/// How long a copy waits for a reply before it treats the request as failed, in ms.
+pub(super) const REPLY_TIMEOUT_MS: u64 = 60_000;
 
 /// A key of a table.
-type KeyName = (TableIndex, Vec<u8>);
+pub(super) type KeyName = (TableIndex, Vec<u8>);
+
+/// A local copy and a remote copy of the same keys.
+pub(super) type Between = (PartitionId, PartitionId);
+
+/// A message without a reply yet. There is at most one for each remote copy.
+#[derive(Debug)]
+struct UnackedMessage {
+    number: u64,
+    sent_at: u64,
+    /// Their keys are owed again if the message fails.
+    records: Vec<Arc<News>>,
+    summary: Option<RoundSummary>,
+}
 
 /// What a copy on another node has to be told.
 #[derive(Debug, Default)]
-struct Owed {
+pub(super) struct Owed {
+    /// The remote copy's address, as last learned.
+    address: Option<CopyAddress>,
+    /// The local copy's address when `news` was queued.
+    source: Option<CopyAddress>,
     /// What was written just now.
     news: Vec<Arc<News>>,
     keys: BTreeSet<KeyName>,
-    /// Under way. They are owed again if they do not arrive.
-    sent: Vec<Arc<News>>,
+    sent: Option<UnackedMessage>,
+    /// The number of the last message or round.
+    number: u64,
     not_before: u64,
-    compare_at: u64,
-    /// How often the copy here had changed when that was last settled.
-    changes: u64,
     /// Since when there has been anything that it has not confirmed.
     behind_since: Option<u64>,
+    /// The last summary that the remote copy acknowledged at `address`.
+    acked: Option<RoundSummary>,
+    pub(super) round: Option<RepairRound>,
+    /// The monotonic times of the first round, and the earliest for the next round.
+    pub(super) first_round_at: Option<u64>,
+    pub(super) compare_at: u64,
+    /// The local copy's change counter, and the monotonic time at which it last moved.
+    pub(super) changes: u64,
+    pub(super) changed_at: u64,
     /// When it was compared last.
-    compared: Option<u64>,
+    pub(super) compared: Option<u64>,
+    /// The remote copy's clock at that time.
+    pub(super) stamp: Millis,
     /// Keys that were looked at for that, of leaves that differed, and those that it lacked.
-    keys_compared: u64,
-    repairs: u64,
+    pub(super) keys_compared: u64,
+    pub(super) repairs: u64,
 }
 
 impl Owed {
     /// Whether the other copy was told everything, and has confirmed it.
-    fn is_empty(&self) -> bool {
-        self.keys.is_empty() && self.sent.is_empty() && self.news.is_empty()
+    pub(super) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the number of keys that are queued or unacknowledged.
+    fn len(&self) -> usize {
+        let sent = self.sent.as_ref().map_or(0, |sent| count(&sent.records));
+        let repairs = self.round.as_ref().map_or(0, |round| round.repairs.len());
+        self.keys.len() + count(&self.news) + sent + repairs
+    }
+
+    pub(super) fn next_number(&mut self) -> u64 {
+        self.number += 1;
+        self.number
+    }
+
+    /// Takes the records for the next message. Repairs go first, so that rounds complete under load.
+    fn take_records(&mut self, tables: &Tables) -> Vec<Arc<News>> {
+        let mut records = std::mem::take(&mut self.news);
+        let mut more = News::default();
+        while more.len() < KEYS_MAX && more.bytes() < BYTES_MAX {
+            let repair = self.round.as_mut().and_then(|round| round.repairs.pop_first());
+            let Some((table, name)) = repair.or_else(|| self.keys.pop_first()) else { break };
+            more.push(tables.key(table, &name), &tables.record_to_send(table, &name));
+        }
+        if !more.is_empty() {
+            records.push(Arc::new(more));
+        }
+        records
+    }
+
+    /// Ends a complete round. Returns its summary, unless the remote copy would learn nothing from it.
+    /// `awaited` is a timestamp that the remote copy needs to see in a summary.
+    fn finish_round(&mut self, awaited: Millis) -> Option<RoundSummary> {
+        let summary = self.round.take_if(|round| round.is_complete())?.summary;
+        let is_known = self.acked.as_ref().is_some_and(|acked| {
+            (&acked.watermark, &acked.retired) == (&summary.watermark, &summary.retired)
+                && acked.stamp >= awaited.min(summary.stamp)
+        });
+        (!is_known).then_some(summary)
+    }
+
+    /// Handles the failure of the unacknowledged message.
+    fn fail(&mut self, retry_at: u64) {
+        let Some(sent) = self.sent.take() else { return };
+        sent.records.iter().for_each(|news| self.remember(news));
+        // The message may have carried repairs.
+        self.round.take_if(|round| round.receiver.is_some());
+        self.not_before = retry_at;
     }
 
     fn note_behind(&mut self, now: Now) {
@@ -87,7 +152,7 @@ impl Owed {
     }
 
     fn can_be_told(&self, now: Now) -> bool {
-        self.sent.is_empty() && now.mono >= self.not_before
+        self.sent.is_none() && now.mono >= self.not_before
     }
 
     /// Takes what was written. If there is too much of it, the keys are remembered.
@@ -131,21 +196,6 @@ pub struct CopyStanding {
     pub repairs: u64,
 }
 
-/// A deleted key. It is kept until all copies know that it is, and then for as long as any message may be on
-/// its way that was sent before: one that came later would bring the key back.
-#[derive(Debug)]
-struct Farewell {
-    /// Of the record that it left.
-    digest: [u8; 8],
-    /// Copies that have not confirmed it yet: a bit each, in the order of the others.
-    waits: u8,
-    /// When the last of them did: an older time in the queue is of a farewell that this one has replaced.
-    since: u64,
-    /// They are asked for the second time, some time after the first: by then all of them have it on their
-    /// disks, and one that has lost it since hears of it again.
-    again: bool,
-}
-
 /// What the copies here owe to those on other nodes.
 #[derive(Debug, Default)]
 pub(super) struct Copies {
@@ -159,10 +209,8 @@ pub(super) struct Copies {
     own: (usize, Vec<Option<PartitionId>>),
     /// The other copies of each partition here.
     pub(super) others: BTreeMap<PartitionId, Vec<PartitionId>>,
-    owed: BTreeMap<(PartitionId, PartitionId), Owed>,
-    farewells: BTreeMap<(PartitionId, KeyName), Farewell>,
-    /// Those that all copies know, and since when, in that order.
-    known: VecDeque<(u64, (PartitionId, KeyName))>,
+    pub(super) owed: BTreeMap<Between, Owed>,
+    pub(super) collectors: BTreeMap<PartitionId, TombstoneCollector>,
 }
 
 impl Copies {
@@ -171,11 +219,14 @@ impl Copies {
         own.get(asked.index() - first).copied().flatten().unwrap_or(asked)
     }
 
+    /// Returns the last learned address of a remote copy.
+    pub(super) fn address(&self, between: Between) -> CopyAddress {
+        self.owed.get(&between).and_then(|owed| owed.address).unwrap_or(CopyAddress::UNKNOWN)
+    }
+
     /// The partition begins as a copy, if it is one.
     pub(super) fn begin<M: Machine>(&self, partition: &mut Partition<M>, life: Incarnation) {
-        if !self.others.contains_key(&partition.id()) {
-            return;
-        }
+        let Some(others) = self.others.get(&partition.id()) else { return };
         let replica = match partition.journal() {
             Some(journal) => journal.group().id(),
             // Without a log every life begins with nothing.
@@ -185,25 +236,35 @@ impl Copies {
             None => ReplicaId::new(partition.node(), 0),
         };
         let id = partition.id();
+        let group = others.iter().copied().fold(id, PartitionId::min);
+        let progress = partition.replica.restored_progress.take().unwrap_or_default();
+        let stamp = partition.replica.stamped();
         let tables = partition.replica.tables_mut();
-        let mut copy = EventualCopy::new(replica, self.rules, tables);
+        let mut copy = EventualCopy::new((replica, group), *progress, self.rules, tables);
+        copy.written_at = (stamp > Millis(0)).then_some(stamp);
         let writers = self.writers.iter().filter(|writer| writer.copy == id);
         copy.writers = writers.copied().collect();
         tables.set_eventual(copy);
     }
 }
 
-/// Records for another copy, or empty ones for the copy itself, which has values to free.
-#[derive(Debug)]
+/// A message for another copy, or the garbage collection that a copy sends to itself.
+#[derive(Clone, Debug)]
 pub struct Told {
     /// The partition here.
     pub from: PartitionId,
     /// The copy that is told.
     pub to: PartitionId,
-    /// It is to forget these keys, if it holds nothing else of them. Nobody has to confirm that.
-    pub forgets: bool,
-    /// What it is told of each key: its record, or the digest of that if it is to be forgotten.
+    /// The number that [`Bucket::copy_told`] needs.
+    pub number: u64,
+    /// The sender and the receiver's address.
+    pub envelope: CopyEnvelope,
+    /// The records to merge.
     pub records: Vec<Arc<News>>,
+    /// The keys to remove if they are garbage, each with the expiry horizon as 8 bytes.
+    pub collected: News,
+    /// An encoded [`RoundSummary`] to adopt.
+    pub summary: Option<Vec<u8>>,
 }
 
 impl<M: Machine> Bucket<M> {
@@ -244,270 +305,109 @@ impl<M: Machine> Bucket<M> {
     /// What is to be told to other copies now.
     pub fn tell_copies(&mut self, now: Now) -> Vec<Told> {
         let mut told = Vec::new();
-        let Copies { others, owed, farewells, .. } = &mut self.copies;
+        let Copies { others, owed, collectors, .. } = &mut self.copies;
         for (from, others) in others {
             let Some(Some(partition)) = self.partitions.get_mut(from.index()) else { continue };
             let tables = partition.replica.tables_mut();
             let Some(copy) = tables.eventual_mut() else { continue };
-            let waits = |to: &PartitionId| {
-                owed.get(&(*from, *to)).is_some_and(|owed| !owed.can_be_told(now))
+            let mut waits = |to: &PartitionId| {
+                let Some(owed) = owed.get_mut(&(*from, *to)) else { return false };
+                if owed
+                    .sent
+                    .as_ref()
+                    .is_some_and(|sent| now.mono >= sent.sent_at + REPLY_TIMEOUT_MS)
+                {
+                    owed.fail(now.mono);
+                }
+                !owed.can_be_told(now)
             };
             // Until one can be told it lies together.
-            if copy.news.len() + copy.news.names.len() < NEWS_MAX && others.iter().all(waits) {
+            if others.iter().filter(|to| waits(to)).count() == others.len()
+                && copy.news.len() + copy.news.names.len() < NEWS_MAX
+            {
                 continue;
             }
             let news = (!copy.news.is_empty()).then(|| Arc::new(std::mem::take(&mut copy.news)));
+            let source = copy.address();
             for to in others {
                 let owed = owed.entry((*from, *to)).or_default();
+                if owed.source.replace(source) != Some(source) {
+                    // The queue is from before a flush.
+                    owed.news.clear();
+                    owed.keys.clear();
+                }
                 if let Some(news) = &news {
                     owed.hear(news.clone());
                 }
                 owed.note_behind(now);
-                if !owed.can_be_told(now) || owed.is_empty() {
+                if !owed.can_be_told(now) {
                     continue;
                 }
-                let mut records = std::mem::take(&mut owed.news);
-                let mut more = News::default();
-                while count(&records) + more.len() < KEYS_MAX && more.bytes() < BYTES_MAX {
-                    let Some((table, name)) = owed.keys.pop_first() else { break };
-                    let key = tables.key(table, &name);
-                    match tables.content(key) {
-                        // Another copy had it forgotten. Should it come again, it is to be told again.
-                        [] => drop(farewells.remove(&(*from, (table, name)))),
-                        record => more.push(key, record),
-                    }
+                // Nothing is in flight, so all repairs sent so far are acknowledged.
+                let awaited = || collectors.get(from).map_or(Millis(0), |one| one.awaited);
+                let summary =
+                    owed.round.is_some().then(awaited).and_then(|at| owed.finish_round(at));
+                let records = owed.take_records(tables);
+                if records.is_empty() && summary.is_none() {
+                    continue;
                 }
-                if !more.is_empty() {
-                    records.push(Arc::new(more));
-                }
-                if !records.is_empty() {
-                    owed.not_before = now.mono + PACE_MS;
-                    owed.sent.clone_from(&records);
-                    told.push(Told { from: *from, to: *to, forgets: false, records });
-                }
+                let address = owed.address.unwrap_or(CopyAddress::UNKNOWN);
+                let number = owed.next_number();
+                told.push(Told {
+                    from: *from,
+                    to: *to,
+                    number,
+                    envelope: CopyEnvelope { from: source.writer, to: address },
+                    records: records.clone(),
+                    collected: News::default(),
+                    summary: summary.as_ref().map(RoundSummary::to_bytes),
+                });
+                owed.not_before = now.mono + PACE_MS;
+                owed.sent = Some(UnackedMessage { number, sent_at: now.mono, records, summary });
             }
         }
         told
     }
 
-    /// What became of it.
-    pub fn copy_told(&mut self, (from, to): (PartitionId, PartitionId), arrived: bool, now: Now) {
-        let Some(owed) = self.copies.owed.get_mut(&(from, to)) else { return };
-        let sent = std::mem::take(&mut owed.sent);
-        if !arrived {
-            sent.iter().for_each(|news| owed.remember(news));
-            owed.not_before = now.mono + RETRY_MS;
+    /// Handles the reply to the message with this `number`.
+    pub fn copy_told(&mut self, between: Between, number: u64, reply: CopyReply, now: Now) {
+        let is_current = |owed: &Owed| owed.sent.as_ref().is_some_and(|sent| sent.number == number);
+        if !self.copies.owed.get(&between).is_some_and(is_current) {
             return;
+        }
+        let has_learned = match reply {
+            CopyReply::Misaddressed(address) => self.learn_address(between, address),
+            CopyReply::Applied | CopyReply::Failed => false,
+        };
+        let owed = self.copies.owed.entry(between).or_default();
+        if reply != CopyReply::Applied {
+            return owed.fail(if has_learned { now.mono } else { now.mono + RETRY_MS });
+        }
+        if let Some(summary) = owed.sent.take().and_then(|sent| sent.summary) {
+            owed.acked = Some(summary);
         }
         owed.note_behind(now);
-        if self.copies.farewells.is_empty() {
-            return;
-        }
-        let others = self.copies.others.get(&from).map_or(&[][..], Vec::as_slice);
-        let place = others.iter().position(|other| *other == to).unwrap_or(0);
-        let sent = sent.iter().flat_map(|news| news.iter());
-        for (key, _) in sent {
-            let name = (key.table, key.name.to_vec());
-            // One that is owed again was not told yet that it is deleted.
-            if owed.keys.contains(&name) {
-                continue;
-            }
-            let key = (from, name);
-            if let Some(farewell) = self.copies.farewells.get_mut(&key)
-                && farewell.waits > 0
-            {
-                farewell.waits &= !(1 << place);
-                if farewell.waits == 0 {
-                    farewell.since = now.mono;
-                    if farewell.again {
-                        // The second time there is nothing more to wait for.
-                        farewell.since = now.mono.saturating_sub(KEPT_MS);
-                        self.copies.known.push_front((farewell.since, key));
-                    } else {
-                        self.copies.known.push_back((farewell.since, key));
-                    }
-                }
-            }
-        }
     }
 
-    /// Frees the values of keys that have expired, and goes on with forgetting those and deleted ones: all copies are told that they are, and some time later all forget
-    /// them together. One that does not hear that asks for it anew.
-    pub fn forget_deleted(&mut self, now: Now) -> Vec<Told> {
-        let Copies { others, owed, farewells, known, .. } = &mut self.copies;
-        let mut told = Vec::new();
-        for (from, others) in others.iter() {
-            let Some(Some(partition)) = self.partitions.get_mut(from.index()) else { continue };
-            let mut expired = News::default();
-            for name in partition.take_deleted(now) {
-                let tables = partition.replica.tables();
-                let record = tables.content(tables.key(name.0, &name.1));
-                let digest = RecordDigest::of(record, tables.hasher());
-                if digest.value_bytes > 0 && tables.rule(name.0) != Some(SiblingRule::Merged) {
-                    let mut ended = Record::default();
-                    if !kept(Rule::ExpiryIsNoDeletion) {
-                        ended = Record::read_from(record).unwrap_or_default();
-                        ended.keep(|_| false);
-                    }
-                    let mut record = Vec::new();
-                    ended.write_to(&mut record);
-                    expired.push(tables.key(name.0, &name.1), &record);
-                }
-                let digest = digest.sum.to_le_bytes();
-                let key = (*from, name.clone());
-                let is_known = farewells.get(&key).is_some_and(|known| known.digest == digest);
-                if farewells.len() >= FAREWELLS_MAX || is_known {
-                    continue;
-                }
-                for to in others {
-                    owed.entry((*from, *to)).or_default().keys.insert(name.clone());
-                }
-                // There are six others at most.
-                let waits =
-                    if kept(Rule::FarewellsAreConfirmed) { (1 << others.len()) - 1 } else { 0 };
-                if waits == 0 {
-                    known.push_back((now.mono, key.clone()));
-                }
-                farewells.insert(key, Farewell { digest, waits, since: now.mono, again: false });
-            }
-            if !expired.is_empty() {
-                let records = vec![Arc::new(expired)];
-                told.push(Told { from: *from, to: *from, forgets: false, records });
-            }
+    /// Records the address of a remote copy. Returns false, and records nothing, while the local copy may
+    /// still have to apply a flush that the remote copy has applied.
+    pub(super) fn learn_address(&mut self, between: Between, address: CopyAddress) -> bool {
+        if !self.is_up_to_date(between.0) {
+            return false;
         }
-        let mut over: BTreeMap<PartitionId, News> = BTreeMap::new();
-        for _ in 0..FORGOTTEN_MAX {
-            let is_over = |(since, _): &mut (u64, _)| now.mono >= *since + KEPT_MS;
-            let Some((since, key)) = known.pop_front_if(is_over) else { break };
-            // A key that was written and deleted again since waits anew.
-            let is_this = |one: &&mut Farewell| one.waits == 0 && one.since == since;
-            let Some(farewell) = farewells.get_mut(&key).filter(is_this) else { continue };
-            let others = others.get(&key.0).map_or(&[][..], Vec::as_slice);
-            if !farewell.again && !others.is_empty() && kept(Rule::FarewellsAreConfirmed) {
-                (farewell.again, farewell.waits) = (true, (1 << others.len()) - 1);
-                for to in others {
-                    owed.entry((key.0, *to)).or_default().keys.insert(key.1.clone());
-                }
-                continue;
-            }
-            let digest = farewell.digest;
-            farewells.remove(&key);
-            let (from, (table, name)) = key;
-            let Some(Some(partition)) = self.partitions.get(from.index()) else { continue };
-            let key = partition.replica.tables().key(table, &name);
-            over.entry(from).or_default().push(key, &digest);
+        let owed = self.copies.owed.entry(between).or_default();
+        if owed.address.replace(address) != Some(address) {
+            // The holder of this address has not seen the round's repairs, nor any summary.
+            owed.round.take_if(|round| round.receiver.is_some());
+            owed.acked = None;
+            owed.sent.iter_mut().for_each(|sent| sent.summary = None);
         }
-        for (from, news) in over {
-            let records = vec![Arc::new(news)];
-            for to in others.get(&from).into_iter().flatten().chain([&from]) {
-                told.push(Told { from, to: *to, forgets: true, records: records.clone() });
-            }
-        }
-        told
+        true
     }
 
-    /// Copies that are to be compared now with those here, and the digest of the leaves here.
-    pub fn copies_to_compare(&mut self, now: Now) -> Vec<((PartitionId, PartitionId), [u8; 8])> {
-        let mut due = Vec::new();
-        for (from, others) in &self.copies.others {
-            let Some(Some(partition)) = self.partitions.get(from.index()) else { continue };
-            let tables = partition.replica.tables();
-            let Some(copy) = tables.eventual() else { continue };
-            for to in others {
-                let owed = self.copies.owed.entry((*from, *to)).or_default();
-                if owed.changes != copy.changes {
-                    // What differs now is most likely on its way.
-                    let latest = owed.compared.map_or(0, |compared| compared + COMPARE_BUSY_MS);
-                    owed.compare_at = (now.mono + COMPARE_MS).min(latest).max(owed.compare_at);
-                    owed.changes = copy.changes;
-                }
-                // What is known to be owed would only be found once more.
-                let is_due = now.mono >= owed.compare_at && kept(Rule::CopiesAreCompared);
-                if is_due && owed.is_empty() && copy.news.is_empty() {
-                    owed.compare_at = now.mono + COMPARE_MS;
-                    let leaves = copy.leaves().iter().flat_map(|leaf| leaf.to_le_bytes());
-                    let digest = tables.hasher().hash(&leaves.collect::<Vec<u8>>());
-                    due.push(((*from, *to), digest.to_le_bytes()));
-                }
-            }
-        }
-        due
-    }
-
-    fn leaves(&self, from: PartitionId) -> Option<&[u64]> {
-        let partition = self.partitions.get(from.index())?.as_ref()?;
-        Some(partition.replica.tables().eventual()?.leaves())
-    }
-
-    /// Nodes of the hash tree with leaves in which the copy here differs from these, by their numbers, and at most
-    /// so many as are looked into at once. None are told by a copy that has the same.
-    pub fn differing_leaves(
-        &mut self,
-        (from, to): (PartitionId, PartitionId),
-        theirs: &[u8],
-        now: Now,
-    ) -> Vec<u64> {
-        self.copies.owed.entry((from, to)).or_default().compared = Some(now.mono);
-        let Some(leaves) = self.leaves(from) else { return Vec::new() };
-        let partition = self.partitions.get(from.index()).and_then(Option::as_ref);
-        let here = partition.map_or(0, |partition| partition.replica.tables().eventual_len());
-        let theirs = theirs.as_chunks::<8>().0.iter().map(|leaf| u64::from_le_bytes(*leaf));
-        // Behind the leaves it is told how many keys are there.
-        let keys = theirs.clone().nth(leaves.len()).unwrap_or(0).max(here as u64);
-        let pairs = leaves.iter().zip(theirs).enumerate();
-        let differ = pairs.filter(|(_, (ours, theirs))| *ours != theirs);
-        let leaves: Vec<u64> = differ.map(|(leaf, _)| leaf as u64).collect();
-        let above = |depth| {
-            let nodes = leaves.iter().map(move |leaf| TreeNode::above(*leaf, depth).number());
-            let mut nodes: Vec<u64> = nodes.collect();
-            nodes.dedup();
-            nodes
-        };
-        // One look goes through a whole piece of a table, which has many leaves. If few differ there, only their
-        // keys are asked for.
-        let mut nodes = above((keys / NODE_KEYS).max(1).ilog2().clamp(1, LEAF_BITS));
-        if leaves.len() < LEAVES_TOGETHER * nodes.len() {
-            nodes = above(LEAF_BITS);
-        }
-        nodes.truncate(NODES_MAX);
-        if nodes.len() == NODES_MAX {
-            // There is more: it is looked for as soon as this is told.
-            self.copies.owed.entry((from, to)).or_default().compare_at = now.mono;
-        }
-        nodes
-    }
-
-    /// Takes the keys that another copy has below a node, and owes it what it has not.
-    pub fn compare_leaf(
-        &mut self,
-        (from, to): (PartitionId, PartitionId),
-        node: u64,
-        mut theirs: &[u8],
-    ) {
-        let Some(node) = TreeNode::numbered(node) else { return };
-        let mut known: BTreeMap<(u8, &[u8]), u64> = BTreeMap::new();
-        while let Some((table, mut rest)) = theirs.split_first() {
-            let Some(key) = take_bytes(&mut rest) else { return };
-            let Some((digest, rest)) = rest.split_first_chunk() else { return };
-            known.insert((*table, key), u64::from_le_bytes(*digest));
-            theirs = rest;
-        }
-        let Some(Some(partition)) = self.partitions.get(from.index()) else { return };
-        let tables = partition.replica.tables();
-        let Some(copy) = tables.eventual() else { return };
-        let owed = self.copies.owed.entry((from, to)).or_default();
-        for table in TableIndex::all().filter(|table| copy.rules[table.index()].is_some()) {
-            tables.beginning(table, node.bits, node.depth, &mut |item| {
-                let hash = tables.hasher().hash(item.key());
-                let digest = copy.digest((table, hash), item.value().content());
-                let theirs = known.get(&(table.index() as u8, item.key())).copied();
-                owed.keys_compared += 1;
-                if digest != theirs.unwrap_or(0) {
-                    owed.keys.insert((table, item.key().to_vec()));
-                    owed.repairs += 1;
-                }
-            });
-        }
+    /// Whether a local copy has replayed its log and has no pending transaction.
+    pub(super) fn is_up_to_date(&self, id: PartitionId) -> bool {
+        self.partition(id).is_some_and(|one| one.is_led_here() && one.replica.intents().is_empty())
     }
 
     /// How a copy here stands to the others.
@@ -518,7 +418,7 @@ impl<M: Machine> Bucket<M> {
         let news = copy.map_or(0, |copy| copy.news.len());
         let standing = |((_, copy), owed): (&(PartitionId, PartitionId), &Owed)| CopyStanding {
             copy: *copy,
-            owed: owed.keys.len() + count(&owed.sent) + count(&owed.news) + news,
+            owed: owed.len() + news,
             behind_ms: owed.behind_since.map_or(0, |since| now.mono.saturating_sub(since)),
             compared_ms_ago: owed.compared.map(|at| now.mono.saturating_sub(at)),
             keys_compared: owed.keys_compared,

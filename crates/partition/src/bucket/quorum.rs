@@ -7,6 +7,7 @@ use super::Bucket;
 use quorate_base::ids::{PartitionId, TABLES, TableIndex};
 use quorate_batch::machine::{Machine, Quorum};
 use quorate_batch::{Batch, Part, Replies};
+use quorate_store::eventual::progress::{CopyAddress, CopyEnvelope};
 
 /// What the copies of a key are asked on behalf of one operation.
 #[derive(Debug)]
@@ -15,8 +16,12 @@ pub struct Consulted {
     pub index: usize,
     /// The copy here.
     pub own: PartitionId,
-    /// The other copies.
-    pub others: Vec<PartitionId>,
+    /// The address of the copy here.
+    pub address: CopyAddress,
+    /// Whether a pending flush or the replay of the log may be about to change that address.
+    pub may_be_flushed: bool,
+    /// The other copies, with their last learned addresses.
+    pub others: Vec<(PartitionId, CopyAddress)>,
     /// How many of these have to answer.
     pub needed: usize,
     /// What the copy here holds of the key.
@@ -73,19 +78,49 @@ impl<M: Machine> Bucket<M> {
             else {
                 continue;
             };
+            let Some(tables) = self.partition(own).map(|one| one.replica().tables()) else {
+                continue;
+            };
+            let Some(address) = tables.eventual().map(|copy| copy.address()) else { continue };
+            let may_be_flushed = !self.is_up_to_date(own);
             M::keys(&op, &mut |table, key| {
-                let held = self.record(own, table, key);
-                consulted.push(Consulted { index, own, others: others.clone(), needed, held });
+                let record = match moment {
+                    Moment::Before => tables.content(tables.key(table, key)).to_vec(),
+                    Moment::After => tables.record_to_send(table, key).into_owned(),
+                };
+                let held = HeldRecord { table, key: key.to_vec(), record };
+                let others =
+                    others.iter().map(|to| (*to, self.copies.address((own, *to)))).collect();
+                consulted.push(Consulted {
+                    index,
+                    own,
+                    address,
+                    may_be_flushed,
+                    others,
+                    needed,
+                    held,
+                });
             });
         }
         consulted
     }
 
-    fn record(&self, own: PartitionId, table: TableIndex, key: &[u8]) -> HeldRecord {
-        let partition = self.partitions.get(own.index()).and_then(Option::as_ref);
-        let tables = partition.map(|one| one.replica().tables());
-        let record = tables.map(|tables| tables.content(tables.key(table, key)).to_vec());
-        HeldRecord { table, key: key.to_vec(), record: record.unwrap_or_default() }
+    /// Prepares the retry of a write that a remote copy rejected because its address is now `address`.
+    ///
+    /// Returns the new envelope and the key's current record: a flush may have deleted the earlier record.
+    /// Returns `None` while the local copy has a pending transaction.
+    pub fn readdress(
+        &mut self,
+        between: (PartitionId, PartitionId),
+        address: CopyAddress,
+        (table, key): (TableIndex, &[u8]),
+    ) -> Option<(CopyEnvelope, Vec<u8>)> {
+        if !self.learn_address(between, address) {
+            return None;
+        }
+        let tables = self.partition(between.0)?.replica().tables();
+        let envelope = CopyEnvelope { from: tables.eventual()?.replica, to: address };
+        Some((envelope, tables.record_to_send(table, key).into_owned()))
     }
 }
 

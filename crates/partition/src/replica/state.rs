@@ -22,6 +22,9 @@ impl<M: Machine> Replica<M> {
         self.intents.iter().for_each(|intent| snapshot::put_intent(out, &intent));
         self.outcomes.by_commit().iter().for_each(|outcome| snapshot::put_outcome(out, &outcome));
         self.finished.of.iter().for_each(|ends| snapshot::put_ends(out, &ends));
+        if let Some(copy) = self.tables.eventual() {
+            copy.progress.put_block(out);
+        }
         self.tables.begin_snapshot();
         self.snapshot = Some(items.iter().sum());
     }
@@ -102,6 +105,11 @@ impl<M: Machine> Replica<M> {
             None => Ok(()),
             Some(_) => Err(format!("the ends of node {node} twice")),
         }
+    }
+
+    pub(crate) fn restore_progress(&mut self, content: &[u8]) -> Result<(), String> {
+        self.restored_progress = Some(pages::read_value(content)?);
+        Ok(())
     }
 
     pub(crate) fn tables_to_restore(&mut self) -> &mut Tables {

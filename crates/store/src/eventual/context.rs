@@ -1,7 +1,10 @@
 //! Dots and the contexts that contain them.
 
+use super::record::STAMP_SHIFT;
 use crate::varint::{put_varint, take_varint};
-use quorate_base::ids::{NodeId, ReplicaId};
+use quorate_base::ids::{Millis, NodeId, ReplicaId};
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
 use smallvec::SmallVec;
 use std::fmt;
 
@@ -17,6 +20,19 @@ pub struct Dot {
     pub number: u64,
 }
 
+impl Dot {
+    /// Returns the greatest dot below all writes that `replica` takes at `stamp` or later.
+    pub fn before(replica: ReplicaId, stamp: Millis) -> Dot {
+        let number = stamp.0.saturating_mul(1 << STAMP_SHIFT).clamp(2, NUMBER_MAX - 1) - 1;
+        Dot { replica, number }
+    }
+
+    /// Returns a dot at or above all writes of `replica`.
+    pub fn last_possible(replica: ReplicaId) -> Dot {
+        Dot { replica, number: NUMBER_MAX - 1 }
+    }
+}
+
 /// Numbers of dots are times in ms, or follow them: none comes so far, and none can be driven to the end.
 const NUMBER_MAX: u64 = 1 << 56;
 
@@ -27,7 +43,8 @@ const REPLICAS_MAX: usize = 4096;
 ///
 /// A replica shows a write only together with all that it had taken of the key before. So whoever has seen
 /// a write of a replica has seen its earlier ones, and one number for each replica is enough.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "ByteBuf", into = "ByteBuf")]
 pub struct Context(SmallVec<[Dot; 3]>);
 
 impl Context {
@@ -62,6 +79,11 @@ impl Context {
     /// The last write of each replica, in the order of their ids.
     pub(crate) fn dots(&self) -> impl Iterator<Item = Dot> {
         self.0.iter().copied()
+    }
+
+    /// Returns the replicas that have an entry.
+    pub fn writers(&self) -> impl Iterator<Item = ReplicaId> {
+        self.dots().map(|dot| dot.replica)
     }
 
     /// Whether it may come from a client: more replicas than a table ever has, or numbers near their end, would
@@ -110,6 +132,22 @@ impl Context {
 
     fn place(&self, replica: ReplicaId) -> Result<usize, usize> {
         self.0.binary_search_by_key(&replica, |dot| dot.replica)
+    }
+}
+
+impl From<Context> for ByteBuf {
+    fn from(context: Context) -> ByteBuf {
+        let mut bytes = Vec::new();
+        context.write(&mut bytes);
+        ByteBuf::from(bytes)
+    }
+}
+
+impl TryFrom<ByteBuf> for Context {
+    type Error = &'static str;
+
+    fn try_from(bytes: ByteBuf) -> Result<Context, &'static str> {
+        Context::read(&mut &bytes[..]).ok_or("invalid version vector")
     }
 }
 

@@ -4,11 +4,14 @@
 //! 2007): each leaf stands for the keys whose hashes begin alike, and is the sum of the digests of their
 //! records. A write changes one leaf, so the leaves are always up to date.
 
-use super::context::Context;
+use super::context::{Context, Dot};
 use super::news::News;
+use super::progress::{CopyAddress, CopyProgress};
 use super::record::{Record, RecordDigest, SiblingRule};
 use crate::tables::{KeyHasher, Tables};
-use quorate_base::ids::{Millis, ReplicaId, TABLES, TableIndex, WriterName};
+use quorate_base::ids::{Millis, PartitionId, ReplicaId, TABLES, TableIndex, WriterName};
+use quorate_base::rules::{Rule, kept};
+use std::borrow::Cow;
 
 /// Bits of a key's hash that name its leaf.
 pub const LEAF_BITS: u32 = 10;
@@ -18,6 +21,12 @@ pub const LEAF_BITS: u32 = 10;
 pub struct EventualCopy {
     /// The replica that this copy is.
     pub replica: ReplicaId,
+    /// The lowest partition id among the copies of the same keys.
+    pub group: PartitionId,
+    /// Its watermark and other durable replication state.
+    pub progress: CopyProgress,
+    /// An upper bound for the timestamp of its last own write, if there may be one.
+    pub written_at: Option<Millis>,
     /// Under which other numbers it writes, and in which terms of its log; the earliest first.
     pub writers: Vec<WriterName>,
     /// How concurrent writes are shown, for each eventual table.
@@ -70,16 +79,21 @@ impl TreeNode {
 impl EventualCopy {
     /// The copy that a replica is which holds these tables.
     pub fn new(
-        replica: ReplicaId,
+        (replica, group): (ReplicaId, PartitionId),
+        mut progress: CopyProgress,
         rules: [Option<SiblingRule>; TABLES],
         tables: &Tables,
     ) -> EventualCopy {
+        progress.add_writer(replica);
         let hasher = tables.hasher();
         let desk = Box::new(Tables::new(hasher));
         let leaves = vec![0; 1 << LEAF_BITS];
         let (news, deleted) = (News::default(), [0; TABLES]);
         let mut copy = EventualCopy {
             replica,
+            group,
+            progress,
+            written_at: None,
             writers: Vec::new(),
             rules,
             desk,
@@ -132,7 +146,45 @@ impl EventualCopy {
     pub fn begin_term(&mut self, term: u64) {
         if let Some(writer) = self.writers.iter().rfind(|writer| term > writer.after) {
             self.replica = ReplicaId::new(self.replica.node(), writer.number);
+            self.progress.add_writer(self.replica);
         }
+    }
+
+    /// Returns the address that messages to this copy must carry.
+    pub fn address(&self) -> CopyAddress {
+        self.progress.address(self.replica)
+    }
+
+    /// Resets the state that describes the keys, after all tables were cleared.
+    pub(crate) fn flush(&mut self) {
+        self.leaves.fill(0);
+        (self.deleted, self.news) = ([0; TABLES], News::default());
+        self.changes += 1;
+        self.progress.flush();
+    }
+
+    /// Whether `record` can be removed: the watermark covers it, and its values have expired by `horizon`.
+    pub fn is_garbage(&self, table: TableIndex, record: &Record, horizon: Millis) -> bool {
+        let has_expired = |expires: Option<Millis>| expires.is_some_and(|at| at <= horizon);
+        let is_dead = match self.rules[table.index()] {
+            Some(SiblingRule::Merged) => has_expired(record.merged_expiry()),
+            _ => record.siblings().iter().all(|one| has_expired(one.expires)),
+        };
+        let is_covered = self.progress.watermark().covers(record.seen());
+        is_dead && (is_covered || !kept(Rule::TombstonesWaitForTheWatermark))
+    }
+
+    /// Returns the tombstone to send for a key without a record, which may have been collected.
+    ///
+    /// It deletes the writes below the watermark. Writers with a final watermark are left to anti-entropy,
+    /// so that the tombstone does not grow with every past loss of data.
+    fn implied_tombstone(&self) -> Vec<u8> {
+        let mut seen = Context::default();
+        let dots = self.progress.watermark().dots();
+        dots.filter(|dot| *dot != Dot::last_possible(dot.replica)).for_each(|dot| seen.add(dot));
+        let mut tombstone = Record::default();
+        tombstone.delete(&seen);
+        tombstone.to_bytes()
     }
 
     /// The sums of all leaves.
@@ -149,6 +201,16 @@ impl EventualCopy {
 /// The leaf of a key with this hash.
 pub(crate) fn leaf_of(hash: u64) -> usize {
     (hash >> (u64::BITS - LEAF_BITS)) as usize
+}
+
+impl Tables {
+    /// Returns the record of a key for another copy, or the implied tombstone if the key has no record.
+    pub fn record_to_send(&self, table: TableIndex, name: &[u8]) -> Cow<'_, [u8]> {
+        match (self.content(self.key(table, name)), self.eventual()) {
+            ([], Some(copy)) => copy.implied_tombstone().into(),
+            (record, _) => record.into(),
+        }
+    }
 }
 
 impl Record {

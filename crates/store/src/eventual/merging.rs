@@ -232,6 +232,32 @@ impl Record {
         }
     }
 
+    /// Adds the value of a record from a backup as new writes of `replica`. Returns whether it added any.
+    ///
+    /// Sets and hashes keep their other members and fields. A counter becomes a written number, so
+    /// importing it at two copies does not double it.
+    pub fn import_merged(&mut self, other: &Record, replica: ReplicaId, stamp: Millis) -> bool {
+        let Some((mut value, expires)) = other.merged(stamp) else { return false };
+        let before = self.merged(stamp);
+        match (&mut value, &before) {
+            (MergedValue::Set(members), Some((MergedValue::Set(held), _))) => {
+                members.extend(held.iter().cloned());
+            }
+            (MergedValue::Hash(fields), Some((MergedValue::Hash(held), _))) => {
+                for (name, text) in held {
+                    fields.entry(name.clone()).or_insert_with(|| text.clone());
+                }
+            }
+            _ => {}
+        }
+        let after = Some((value, expires));
+        let changes = before != after;
+        if changes {
+            self.adapt(before, after, &MergeIntent::default(), (replica, stamp));
+        }
+        changes
+    }
+
     fn adapt_set(
         &mut self,
         before: &BTreeSet<Vec<u8>>,

@@ -5,6 +5,7 @@ use crate::tables::KeyHasher;
 use crate::varint::{put_varint, take_varint};
 use quorate_base::ids::{Millis, ReplicaId};
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 
 /// How many siblings a key may have. A client that writes without having read what is there adds one each
 /// time, so somebody has to say when it is enough.
@@ -12,7 +13,7 @@ pub const SIBLINGS_MAX: usize = 64;
 
 /// Where the stamp begins in the number of a dot: a replica may write a key 4096 times in a millisecond before its
 /// numbers run ahead of the time.
-const STAMP_SHIFT: u32 = 12;
+pub(super) const STAMP_SHIFT: u32 = 12;
 
 /// No time comes so far: the year 10889 in ms.
 const TIME_MAX: u64 = 1 << 48;
@@ -174,6 +175,46 @@ impl Record {
         news || replaced
     }
 
+    /// Marks as seen the writes of `other` that the `watermark` of this record's copy covers. Returns
+    /// whether the record changed.
+    ///
+    /// This restores the relevant part of a collected tombstone: a later merge drops those writes, unless
+    /// this record holds them.
+    pub fn cover(&mut self, other: &Context, watermark: &Context) -> bool {
+        let mut changed = false;
+        for dot in other.dots() {
+            let dot = Dot { number: dot.number.min(watermark.last(dot.replica)), ..dot };
+            if !self.seen.sees(dot) {
+                self.seen.add(dot);
+                changed = true;
+            }
+        }
+        changed
+    }
+
+    /// Whether this record has a sibling with this dot.
+    pub fn holds(&self, dot: Dot) -> bool {
+        self.siblings.binary_search_by_key(&dot, |sibling| sibling.dot).is_ok()
+    }
+
+    /// Adds the live values of a record from a backup as new writes of `replica`, except the values that
+    /// are already here. Returns whether it added any.
+    ///
+    /// The values keep their times, which order them for `conflict: last-write`.
+    pub fn import(&mut self, other: &Record, replica: ReplicaId, stamp: Millis) -> bool {
+        let here: BTreeSet<_> =
+            self.siblings.iter().map(|one| (one.time, one.expires, &one.value)).collect();
+        let is_missing = |one: &&Sibling| {
+            one.lives(stamp) && !here.contains(&(one.time, one.expires, &one.value))
+        };
+        let missing: Vec<&Sibling> = other.siblings.iter().filter(is_missing).collect();
+        for one in &missing {
+            let at = WrittenAt { replica, stamp, time: one.time };
+            self.add(self.written(at, one.expires, one.value.clone()));
+        }
+        !missing.is_empty()
+    }
+
     /// Writes the values of another record anew. Tells whether there are any.
     pub fn revive(&mut self, other: &Record, replica: ReplicaId, stamp: Millis) -> bool {
         let at = self.at(replica, stamp);
@@ -234,6 +275,13 @@ impl Record {
         }
     }
 
+    /// Returns the record as bytes.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        self.write_to(&mut bytes);
+        bytes
+    }
+
     /// Appends what a record in bytes becomes when `value` replaces all that was seen of it.
     pub fn write_over(
         held: &[u8],
@@ -261,8 +309,8 @@ impl Record {
 
     /// Whether merging the record `told` into `held` gives `told`, both in bytes, because it has seen all that
     /// `held` has, and has values that are new there. Then this is when the last of them ends, as
-    /// [`Record::expires`] tells.
-    pub fn succeeds(told: &[u8], held: &[u8]) -> Option<Option<Millis>> {
+    /// [`Record::expires`] tells. A value below the `watermark` is not new.
+    pub fn succeeds(told: &[u8], held: &[u8], watermark: &Context) -> Option<Option<Millis>> {
         let mut siblings = SiblingRefs::of(told)?;
         let mut rest = held;
         let seen = if held.is_empty() { Context::default() } else { Context::read(&mut rest)? };
@@ -273,7 +321,8 @@ impl Record {
         while siblings.left > 0 {
             let one = siblings.next()?;
             let is_sound = earlier.is_none_or(|earlier| earlier < one.dot);
-            if seen.sees(one.dot) || one.holding != ValueHeld::Held || !is_sound {
+            let is_known = seen.sees(one.dot) || watermark.sees(one.dot);
+            if is_known || one.holding != ValueHeld::Held || !is_sound {
                 return None;
             }
             last = last.and_then(|last| Some(last.max(one.expires?)));
@@ -716,7 +765,7 @@ mod tests {
             steps.iter().for_each(|step| world.run(step));
             for held in &world.records {
                 for told in &world.records {
-                    if let Some(expires) = Record::succeeds(&bytes(told), &bytes(held)) {
+                    if let Some(expires) = Record::succeeds(&bytes(told), &bytes(held), &Context::default()) {
                         prop_assert_eq!(&merged(held, told), told);
                         prop_assert_eq!(expires, told.expires());
                     }
@@ -726,7 +775,7 @@ mod tests {
                 written.replace(&held.seen, Some((b"value".to_vec(), None)), at);
                 Record::write_over(&bytes(held), b"value", at, &mut over);
                 prop_assert_eq!(&over, &bytes(&written));
-                prop_assert_eq!(Record::succeeds(&over, &bytes(held)), Some(None));
+                prop_assert_eq!(Record::succeeds(&over, &bytes(held), &Context::default()), Some(None));
                 prop_assert_eq!(Record::only_value(&over), Some((&b"value"[..], None)));
             }
         }

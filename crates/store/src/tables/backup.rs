@@ -9,6 +9,7 @@
 //! `quorate_partition::snapshot`'s images.
 
 use super::Tables;
+use crate::eventual::progress::ImageWatermark;
 use crate::table::{Purpose, Table};
 use crate::{image, pages};
 use quorate_base::ids::{Incarnation, TableIndex, TableSet};
@@ -82,6 +83,11 @@ impl Tables {
         let items = copied.map(|table| self.len(table) as u64).sum();
         let mut bytes = Vec::new();
         image::put_image_prefix(&mut bytes);
+        if let Some(copy) = self.eventual() {
+            let mark =
+                ImageWatermark { group: copy.group, watermark: copy.progress.watermark().clone() };
+            pages::put_value(&mut bytes, pages::BlockKind::Watermark, &mark);
+        }
         self.backups.current = Some(Backup {
             name,
             token,

@@ -1,5 +1,6 @@
 //! Reading an image, a block at a time: what is in memory is one block.
 
+use quorate_store::eventual::progress::ImageWatermark;
 use quorate_store::image::{IMAGE_BLOCK_BYTES, IMAGE_PREFIX_BYTES, ImageReader};
 use quorate_store::pages::PagedItem;
 use std::fs::File;
@@ -47,6 +48,13 @@ impl ImageFile {
         let prefix = reader.read::<IMAGE_PREFIX_BYTES>()?;
         reader.image = ImageReader::read(prefix).map_err(|why| reader.damaged(&why))?;
         Ok(reader)
+    }
+
+    /// Returns the watermark of an image of eventual tables, which is its first block.
+    pub(super) fn watermark(path: &Path) -> Result<Option<ImageWatermark>, String> {
+        let mut reader = ImageFile::open(path)?;
+        reader.next(&mut |_| {})?;
+        Ok(reader.image.watermark)
     }
 
     fn damaged(&self, why: &str) -> String {

@@ -6,6 +6,7 @@
 //! far it got, and goes on from there when it is told to.
 
 use super::asker::{Asker, Request, passes};
+use super::copies::MergedCopies;
 use super::image::{Found, ImageFile, inspect};
 use super::manifest::{Image, Manifest};
 use super::tables::{ClusterTables, TablesNeeded};
@@ -15,6 +16,7 @@ use quorate_base::ids::{TABLES, TableIndex};
 use quorate_commands::dump::backup::{Commands, commands};
 use quorate_resp::Value;
 use quorate_store::pages::PagedItem;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -85,6 +87,13 @@ impl Verified<'_> {
         };
         let tables = ClusterTables::of(cluster);
         self.needed.check(&tables)?;
+        let (mut plain, mut copies) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        for path in images.iter().map(|image| self.dir.join(&image.file)) {
+            match ImageFile::watermark(&path)? {
+                Some(mark) => copies.entry(mark.group).or_default().push((path, mark.watermark)),
+                None => plain.push(path),
+            }
+        }
         let mut asker = Asker::new(cluster, patience);
         let piece_bytes = piece_bytes(&mut asker)?;
         make_room(&mut asker, held)?;
@@ -92,14 +101,20 @@ impl Verified<'_> {
             functions::restore(&mut asker, functions, piece_bytes)?;
         }
         let mut writer = Writer::new(asker, tables, (done, *keys), piece_bytes);
-        let put = images.iter().try_for_each(|image| {
-            let mut reader = ImageFile::open(&self.dir.join(&image.file))?;
+        let put = plain.iter().try_for_each(|path| {
+            let mut reader = ImageFile::open(path)?;
             while reader.next(&mut |item| writer.put(&item))? {
                 writer.check()?;
             }
             Ok(())
         });
         let put = put.and_then(|()| {
+            for group in copies.values() {
+                let merged = MergedCopies::read(group)?;
+                merged.for_each(|item| writer.put(&item));
+                writer.pass(merged.redundant());
+                writer.check()?;
+            }
             writer.settle();
             writer.check()
         });
@@ -250,6 +265,14 @@ impl Writer<'_> {
         if self.pending.len() >= WRITES_TOGETHER || self.bytes >= BYTES_TOGETHER {
             self.settle();
         }
+    }
+
+    /// Counts `items` items that need no write as restored.
+    fn pass(&mut self, items: u64) {
+        let skipped = items.min(self.skipped);
+        self.skipped -= skipped;
+        self.settle();
+        self.count(items - skipped);
     }
 
     fn put_in_pieces(&mut self, writes: impl Iterator<Item = Request>) {

@@ -1,0 +1,139 @@
+//! Builds the operations that copies of eventual tables send to each other, and parses their replies.
+
+use quorate_base::ids::{PartitionId, TableIndex};
+use quorate_batch::{Batch, OpCode, OpHead, Part, Replies};
+use quorate_store::eventual::context::Context;
+use quorate_store::eventual::news::News;
+use quorate_store::eventual::progress::{CopyAddress, CopyEnvelope, CopyReply};
+use quorate_store::eventual::record::Record;
+use quorate_store::tables::KeyRef;
+use std::ops::Range;
+use std::sync::Arc;
+
+const MERGE: OpCode = OpCode(453);
+const LEAVES: OpCode = OpCode(455);
+const KEYS_BELOW: OpCode = OpCode(456);
+const HELD: OpCode = OpCode(457);
+const COLLECT: OpCode = OpCode(460);
+const SUMMARY: OpCode = OpCode(461);
+
+/// Appends the operation that merges `record` into the copy `to`.
+pub fn push_merge(
+    batch: &mut Batch,
+    to: PartitionId,
+    key: KeyRef<'_>,
+    record: &[u8],
+    envelope: &[u8],
+) {
+    batch.push(head(MERGE, to, Some(key)), [key.name, record, envelope]);
+}
+
+/// Appends the operations of one replication message: records to merge, keys to collect, and a summary.
+pub fn push_all(
+    batch: &mut Batch,
+    (to, envelope): (PartitionId, CopyEnvelope),
+    records: &[Arc<News>],
+    collected: &News,
+    summary: Option<&[u8]>,
+) {
+    let envelope = envelope.to_bytes();
+    for (key, record) in records.iter().flat_map(|news| news.iter()) {
+        push_merge(batch, to, key, record, &envelope);
+    }
+    for (key, horizon) in collected.iter() {
+        batch.push(head(COLLECT, to, Some(key)), [key.name, horizon]);
+    }
+    if let Some(summary) = summary {
+        batch.push(head(SUMMARY, to, None), [summary, &envelope[..]]);
+    }
+}
+
+/// Returns the outcome of the message whose operations have these positions in their batch.
+pub fn outcome(replies: &Replies, operations: Range<usize>) -> CopyReply {
+    let mut parts = operations.map(|at| replies.part(at));
+    let Some(failed) = parts.find(|part| !matches!(part, Part::Answered([b':', ..]))) else {
+        return CopyReply::Applied;
+    };
+    let address = string(failed).and_then(|mut bytes| CopyAddress::read(&mut bytes));
+    address.map_or(CopyReply::Failed, CopyReply::Misaddressed)
+}
+
+/// Returns the content of a bulk string reply.
+pub fn string(part: Part<'_>) -> Option<&[u8]> {
+    let Part::Answered(reply) = part else { return None };
+    let reply = reply.strip_prefix(b"$")?.strip_suffix(b"\r\n")?;
+    let end = reply.iter().position(|byte| *byte == b'\n')?;
+    Some(&reply[end + 1..])
+}
+
+/// Returns the request for a copy's hash tree leaves, which it omits if they have this `digest`.
+pub fn leaves(to: PartitionId, digest: [u8; 8]) -> Batch {
+    single(head(LEAVES, to, None), &digest)
+}
+
+/// Returns the request for a copy's keys below a hash tree node.
+pub fn keys_below(to: PartitionId, node: u64) -> Batch {
+    single(head(KEYS_BELOW, to, None), node.to_string().as_bytes())
+}
+
+/// Returns the request for a copy's [`RemoteRecord`] of a key.
+pub fn held(to: PartitionId, key: KeyRef<'_>) -> Batch {
+    single(head(HELD, to, Some(key)), key.name)
+}
+
+/// A copy's reply to a quorum read.
+#[derive(Clone, Debug)]
+pub struct RemoteRecord {
+    /// The copy's address.
+    pub address: CopyAddress,
+    watermark: Context,
+    /// Empty if the copy has no record of the key.
+    record: Vec<u8>,
+}
+
+impl RemoteRecord {
+    /// Parses the string in the reply.
+    pub fn read(mut bytes: &[u8]) -> Option<RemoteRecord> {
+        let (address, watermark) = (CopyAddress::read(&mut bytes)?, Context::read(&mut bytes)?);
+        Some(RemoteRecord { address, watermark, record: bytes.to_vec() })
+    }
+}
+
+/// Appends the merges that bring the local record `held` up to date with the replies of a quorum read.
+///
+/// A copy that has collected the key's tombstone replies without it. Its watermark then deletes the values
+/// that the local copy or another reply still has. `address` is the local address from before the read.
+pub fn push_read_repairs(
+    batch: &mut Batch,
+    (local, address): (PartitionId, CopyAddress),
+    key: KeyRef<'_>,
+    held: &[u8],
+    replies: &[RemoteRecord],
+) {
+    if replies.iter().all(|reply| reply.record == held) {
+        return;
+    }
+    let parse = |bytes: &[u8]| Record::read_from(bytes).unwrap_or_default();
+    let records: Vec<Record> = replies.iter().map(|reply| parse(&reply.record)).collect();
+    let mut seen = parse(held).seen().clone();
+    records.iter().for_each(|record| seen.join(record.seen()));
+    for (reply, mut record) in replies.iter().zip(records) {
+        record.cover(&seen, &reply.watermark);
+        let bytes = record.to_bytes();
+        if !record.seen().is_empty() && bytes != held {
+            let envelope = CopyEnvelope { from: reply.address.writer, to: address };
+            push_merge(batch, local, key, &bytes, &envelope.to_bytes());
+        }
+    }
+}
+
+fn head(code: OpCode, partition: PartitionId, key: Option<KeyRef<'_>>) -> OpHead {
+    let (table, hash) = key.map_or((TableIndex::default(), 0), |key| (key.table, key.hash));
+    OpHead { code, partition, table, resp3: false, hash }
+}
+
+fn single(head: OpHead, argument: &[u8]) -> Batch {
+    let mut batch = Batch::new();
+    batch.push(head, [argument]);
+    batch
+}

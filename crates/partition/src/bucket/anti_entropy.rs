@@ -1,0 +1,247 @@
+//! Anti-entropy between the copies of an eventual table.
+//!
+//! Each copy runs rounds against each other copy. A round has four steps:
+//!
+//! 1. The sender notes its watermark and requests the receiver's address, clock and hash tree leaves.
+//! 2. It requests the keys below the leaves that differ, and sends its records of the keys that differ.
+//! 3. The receiver acknowledges those records.
+//! 4. The sender sends the watermark from step 1, which the receiver adopts.
+//!
+//! Any failure abandons the round. Rounds must complete under constant writes too, because tombstones are
+//! collected only below the watermark.
+
+use super::Bucket;
+use super::copies::{Between, KeyName, REPLY_TIMEOUT_MS};
+use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
+use quorate_base::rules::{Rule, kept};
+use quorate_batch::machine::Machine;
+use quorate_store::eventual::copy::{LEAF_BITS, TreeNode};
+use quorate_store::eventual::progress::{CopyAddress, RoundSummary, take_u64};
+use quorate_store::varint::take_bytes;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The interval between rounds in ms, and the longer one while writes keep the copies different.
+const ROUND_MS: u64 = 1_000;
+const BUSY_ROUND_MS: u64 = 10_000;
+/// The most hash tree nodes that are requested before their repairs are sent.
+const NODES_MAX: usize = 256;
+/// The approximate number of keys below a requested node: one segment of a table.
+const NODE_KEYS: u64 = 512;
+/// The number of differing leaves below a node at which the whole node is requested.
+const LEAVES_TOGETHER: usize = 4;
+
+/// A round in progress.
+#[derive(Debug)]
+pub(super) struct RepairRound {
+    number: u64,
+    /// The sender's state when the round began.
+    pub(super) summary: RoundSummary,
+    /// The receiver's address, once its leaves have arrived.
+    pub(super) receiver: Option<CopyAddress>,
+    /// Differing nodes that are not requested yet.
+    nodes: Vec<u64>,
+    /// Requested nodes without a reply.
+    requested: BTreeSet<u64>,
+    /// Keys whose records are not sent yet.
+    pub(super) repairs: BTreeSet<KeyName>,
+    /// The monotonic time of the last request or reply.
+    active_at: u64,
+}
+
+impl RepairRound {
+    /// Whether every difference has been found and sent.
+    pub(super) fn is_complete(&self) -> bool {
+        self.receiver.is_some()
+            && self.nodes.is_empty()
+            && self.requested.is_empty()
+            && self.repairs.is_empty()
+    }
+
+    fn is_waiting(&self) -> bool {
+        self.receiver.is_none() || !self.requested.is_empty()
+    }
+}
+
+/// The name of a round, which its replies repeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RepairId {
+    /// The local copy and the remote copy.
+    pub between: (PartitionId, PartitionId),
+    number: u64,
+}
+
+/// A request of a round to the remote copy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RepairRequest {
+    /// Its leaves, unless they have this digest. The reply goes to [`Bucket::on_leaves`].
+    Leaves([u8; 8]),
+    /// The keys below each of these nodes. Each reply goes to [`Bucket::on_keys`].
+    Keys(Vec<u64>),
+}
+
+impl<M: Machine> Bucket<M> {
+    /// Starts the rounds that are due, and returns the next requests of all rounds.
+    pub fn repair_requests(&mut self, now: Now) -> Vec<(RepairId, RepairRequest)> {
+        let longest = if self.is_short_of_memory() { ROUND_MS } else { BUSY_ROUND_MS };
+        let mut requests = Vec::new();
+        for (from, others) in &self.copies.others {
+            let Some(Some(partition)) = self.partitions.get(from.index()) else { continue };
+            let tables = partition.replica.tables();
+            let Some(copy) = tables.eventual().filter(|_| partition.is_led_here()) else {
+                continue;
+            };
+            for to in others {
+                let between = (*from, *to);
+                let owed = self.copies.owed.entry(between).or_default();
+                owed.round.take_if(|round| {
+                    round.is_waiting() && now.mono >= round.active_at + REPLY_TIMEOUT_MS
+                });
+                if let Some(round) = &mut owed.round {
+                    if !round.is_waiting() && round.repairs.is_empty() && !round.nodes.is_empty() {
+                        let nodes =
+                            round.nodes.split_off(round.nodes.len().saturating_sub(NODES_MAX));
+                        (round.requested, round.active_at) =
+                            (nodes.iter().copied().collect(), now.mono);
+                        let id = RepairId { between, number: round.number };
+                        requests.push((id, RepairRequest::Keys(nodes)));
+                    }
+                    continue;
+                }
+                if owed.changes != copy.changes {
+                    (owed.changes, owed.changed_at) = (copy.changes, now.mono);
+                }
+                // Recent differences are most likely in flight, so a round would only find them again.
+                let is_quiet = now.mono >= owed.changed_at + ROUND_MS && owed.is_empty();
+                let is_overdue = owed.compared.is_none_or(|at| now.mono >= at + longest);
+                let is_due = now.mono >= owed.compare_at && (is_quiet || is_overdue);
+                if !is_due || !kept(Rule::CopiesAreCompared) {
+                    continue;
+                }
+                owed.compare_at = now.mono + ROUND_MS;
+                owed.first_round_at.get_or_insert(now.mono);
+                let number = owed.next_number();
+                owed.round = Some(RepairRound {
+                    number,
+                    summary: copy.progress.summary(partition.replica.stamped()),
+                    receiver: None,
+                    nodes: Vec::new(),
+                    requested: BTreeSet::new(),
+                    repairs: BTreeSet::new(),
+                    active_at: now.mono,
+                });
+                let leaves = copy.leaves().iter().flat_map(|leaf| leaf.to_le_bytes());
+                let digest = tables.hasher().hash(&leaves.collect::<Vec<u8>>());
+                requests.push((
+                    RepairId { between, number },
+                    RepairRequest::Leaves(digest.to_le_bytes()),
+                ));
+            }
+        }
+        requests
+    }
+
+    /// Handles the reply to [`RepairRequest::Leaves`]; `None` if the request failed.
+    pub fn on_leaves(&mut self, id: RepairId, reply: Option<&[u8]>, now: Now) {
+        let Some(mut round) = self.take_round(id, |round| round.receiver.is_none()) else { return };
+        let Some(mut reply) = reply else { return };
+        let Some(address) = CopyAddress::read(&mut reply) else { return };
+        let Some(stamp) = take_u64(&mut reply) else { return };
+        let Some(nodes) = self.differing_nodes(id.between.0, reply) else { return };
+        if !self.learn_address(id.between, address) {
+            return;
+        }
+        // These writers existed before the request was sent, so the receiver is their successor.
+        let writers = round.summary.watermark.writers();
+        let replaced =
+            writers.filter(|one| one.node() == address.writer.node() && *one != address.writer);
+        self.copies.collectors.entry(id.between.0).or_default().retire(replaced);
+        (round.receiver, round.nodes, round.active_at) = (Some(address), nodes, now.mono);
+        let owed = self.copies.owed.entry(id.between).or_default();
+        (owed.compared, owed.stamp) = (Some(now.mono), Millis(stamp));
+        owed.round = Some(round);
+    }
+
+    /// Handles the reply for one node of [`RepairRequest::Keys`]; `None` if the request failed.
+    pub fn on_keys(&mut self, id: RepairId, node: u64, reply: Option<&[u8]>, now: Now) {
+        let Some(mut round) = self.take_round(id, |round| round.requested.contains(&node)) else {
+            return;
+        };
+        let Some((compared, repairs)) =
+            reply.and_then(|keys| self.differing_keys(id.between, node, keys))
+        else {
+            return;
+        };
+        let owed = self.copies.owed.entry(id.between).or_default();
+        owed.keys_compared += compared;
+        owed.repairs += repairs.len() as u64;
+        round.requested.remove(&node);
+        round.repairs.extend(repairs);
+        round.active_at = now.mono;
+        owed.round = Some(round);
+    }
+
+    /// Removes the round if it `expects` a reply. The caller abandons the round by not putting it back.
+    fn take_round(
+        &mut self,
+        id: RepairId,
+        expects: impl Fn(&RepairRound) -> bool,
+    ) -> Option<RepairRound> {
+        let owed = self.copies.owed.get_mut(&id.between)?;
+        owed.round.take_if(|round| round.number == id.number && expects(round))
+    }
+
+    /// Returns the hash tree nodes below which the local copy differs from the leaves in `reply`.
+    fn differing_nodes(&self, from: PartitionId, mut reply: &[u8]) -> Option<Vec<u64>> {
+        if reply.is_empty() {
+            return Some(Vec::new());
+        }
+        let tables = self.partition(from)?.replica.tables();
+        let mut leaves = Vec::new();
+        for (leaf, ours) in tables.eventual()?.leaves().iter().enumerate() {
+            if take_u64(&mut reply)? != *ours {
+                leaves.push(leaf as u64);
+            }
+        }
+        let keys = take_u64(&mut reply)?.max(tables.eventual_len() as u64);
+        let above = |depth| {
+            let nodes = leaves.iter().map(move |leaf| TreeNode::above(*leaf, depth).number());
+            let mut nodes: Vec<u64> = nodes.collect();
+            nodes.dedup();
+            nodes
+        };
+        // A request scans a whole segment, which has many leaves. If few of them differ, requesting only
+        // their keys is cheaper.
+        let nodes = above((keys / NODE_KEYS).max(1).ilog2().clamp(1, LEAF_BITS));
+        Some(if leaves.len() < LEAVES_TOGETHER * nodes.len() { above(LEAF_BITS) } else { nodes })
+    }
+
+    /// Returns the number of local keys below `node`, and those whose digests differ from `reply`.
+    fn differing_keys(
+        &self,
+        (from, _): Between,
+        node: u64,
+        mut reply: &[u8],
+    ) -> Option<(u64, Vec<KeyName>)> {
+        let node = TreeNode::numbered(node)?;
+        let mut theirs: BTreeMap<(u8, &[u8]), u64> = BTreeMap::new();
+        while let Some((table, rest)) = reply.split_first() {
+            reply = rest;
+            let key = take_bytes(&mut reply)?;
+            theirs.insert((*table, key), take_u64(&mut reply)?);
+        }
+        let tables = self.partition(from)?.replica.tables();
+        let copy = tables.eventual()?;
+        let (mut compared, mut differing) = (0, Vec::new());
+        for table in TableIndex::all().filter(|table| copy.rules[table.index()].is_some()) {
+            tables.beginning(table, node.bits, node.depth, &mut |item| {
+                let hash = tables.hasher().hash(item.key());
+                let digest = copy.digest((table, hash), item.value().content());
+                compared += 1;
+                if digest != theirs.get(&(table.index() as u8, item.key())).copied().unwrap_or(0) {
+                    differing.push((table, item.key().to_vec()));
+                }
+            });
+        }
+        Some((compared, differing))
+    }
+}

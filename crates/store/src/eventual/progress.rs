@@ -1,0 +1,216 @@
+//! The durable replication state of one copy: its watermark, its address and the retired writers.
+//!
+//! Replication messages can arrive arbitrarily late. Two rules keep them from restoring deleted data:
+//!
+//! 1. **Watermark.** Every write at or below a copy's watermark is either held by that copy, or was
+//!    replaced or deleted. The copy therefore drops such a write if it does not hold it, and needs no
+//!    tombstone to do so. This is the node clock of Gonçalves et al., "DottedDB: Anti-Entropy without
+//!    Merkle Trees, Deletes without Tombstones" (SRDS 2017), without its gaps.
+//! 2. **Address.** A copy applies only messages that carry its current address. The address changes when
+//!    the copy is flushed or may have lost data.
+//!
+//! `docs/eventual.md` describes the whole protocol.
+
+use super::context::{Context, Dot};
+use crate::pages::{self, BlockKind};
+use quorate_base::ids::{Millis, NodeId, PartitionId, ReplicaId};
+use quorate_base::rules::{Rule, kept};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The identity of a copy between two flushes or losses of data. No address is used twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CopyAddress {
+    /// The id under which the copy writes.
+    pub writer: ReplicaId,
+    /// The number of flushes that it has applied.
+    pub flushes: u64,
+}
+
+impl CopyAddress {
+    /// The address of no copy. The receiver rejects it and returns its real address.
+    pub const UNKNOWN: CopyAddress = CopyAddress { writer: ReplicaId(0), flushes: 0 };
+
+    /// Appends the address as 16 bytes.
+    pub fn write(self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.writer.0.to_le_bytes());
+        out.extend_from_slice(&self.flushes.to_le_bytes());
+    }
+
+    /// Takes an address from the front of `bytes`.
+    pub fn read(bytes: &mut &[u8]) -> Option<CopyAddress> {
+        Some(CopyAddress { writer: ReplicaId(take_u64(bytes)?), flushes: take_u64(bytes)? })
+    }
+}
+
+/// Takes a little-endian number from the front of `bytes`.
+pub fn take_u64(bytes: &mut &[u8]) -> Option<u64> {
+    let (number, rest) = bytes.split_first_chunk()?;
+    *bytes = rest;
+    Some(u64::from_le_bytes(*number))
+}
+
+/// The sender and the receiver of a replication message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CopyEnvelope {
+    /// The sender's writer id.
+    pub from: ReplicaId,
+    /// The receiver's address, as the sender knows it.
+    pub to: CopyAddress,
+}
+
+impl CopyEnvelope {
+    /// Encodes the envelope as 24 bytes.
+    pub fn to_bytes(self) -> Vec<u8> {
+        let mut bytes = self.from.0.to_le_bytes().to_vec();
+        self.to.write(&mut bytes);
+        bytes
+    }
+
+    /// Decodes an envelope.
+    pub fn read(mut bytes: &[u8]) -> Option<CopyEnvelope> {
+        let from = ReplicaId(take_u64(&mut bytes)?);
+        Some(CopyEnvelope { from, to: CopyAddress::read(&mut bytes)? })
+    }
+}
+
+/// The outcome of a replication message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CopyReply {
+    /// The receiver applied all of it.
+    Applied,
+    /// The receiver rejected it, and has this address.
+    Misaddressed(CopyAddress),
+    /// The outcome is unknown, or an error.
+    Failed,
+}
+
+/// The last message of an anti-entropy round: the sender's state when the round began.
+///
+/// The receiver now has every write that the sender held then, so it can adopt the watermark.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoundSummary {
+    /// The timestamp of the sender's last applied operation.
+    pub stamp: Millis,
+    /// The sender's watermark.
+    pub watermark: Context,
+    /// The writers whose messages the sender rejects.
+    pub retired: BTreeSet<ReplicaId>,
+}
+
+impl RoundSummary {
+    /// Encodes the summary.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        // These types always serialise, and the receiver rejects an empty summary.
+        rmp_serde::to_vec(self).unwrap_or_default()
+    }
+
+    /// Decodes a summary.
+    pub fn read(bytes: &[u8]) -> Option<RoundSummary> {
+        pages::read_value(bytes).ok()
+    }
+}
+
+/// What a copy keeps of the last round that another copy completed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct CompletedRound {
+    stamp: Millis,
+    /// The size of the sender's set of retired writers. That set is a subset of the receiver's, so equal
+    /// sizes mean equal sets.
+    retired: usize,
+}
+
+/// The replication state of a copy. Only logged operations change it, and snapshots contain it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyProgress {
+    flushes: u64,
+    /// Has an entry for every writer known here.
+    watermark: Context,
+    /// Writers that have a successor on their node, because the node lost data.
+    retired: BTreeSet<ReplicaId>,
+    rounds: BTreeMap<NodeId, CompletedRound>,
+}
+
+impl CopyProgress {
+    /// Returns the watermark.
+    pub fn watermark(&self) -> &Context {
+        &self.watermark
+    }
+
+    /// Returns the address of this copy while it writes as `writer`.
+    pub fn address(&self, writer: ReplicaId) -> CopyAddress {
+        CopyAddress { writer, flushes: self.flushes }
+    }
+
+    /// Returns the summary for a round that begins now.
+    pub fn summary(&self, stamp: Millis) -> RoundSummary {
+        RoundSummary { stamp, watermark: self.watermark.clone(), retired: self.retired.clone() }
+    }
+
+    /// Whether messages from `writer` are rejected.
+    pub fn is_retired(&self, writer: ReplicaId) -> bool {
+        self.retired.contains(&writer)
+    }
+
+    /// Gives `writer` an entry in the watermark, so that it can be retired later. No write has number 1.
+    pub fn add_writer(&mut self, writer: ReplicaId) {
+        self.watermark.add(Dot { replica: writer, number: 1 });
+    }
+
+    /// Raises the watermark of this copy's own writer to just below its writes at `now`.
+    pub fn advance(&mut self, own: ReplicaId, now: Millis) {
+        self.watermark.add(Dot::before(own, now));
+    }
+
+    /// Adopts the summary of a round that the copy on node `from` has completed.
+    pub fn complete_round(&mut self, from: NodeId, summary: RoundSummary) {
+        let RoundSummary { stamp, watermark, retired } = summary;
+        self.rounds.insert(from, CompletedRound { stamp, retired: retired.len() });
+        self.watermark.join(&watermark);
+        self.retired.extend(retired);
+    }
+
+    /// Returns the earliest start of the last rounds of the `peers` other copies. Everything that they
+    /// wrote before that timestamp has arrived at node `own`.
+    pub fn synced_until(&self, own: NodeId, peers: usize) -> Millis {
+        if self.rounds_of_peers(own).count() < peers {
+            return Millis(0);
+        }
+        self.rounds_of_peers(own).map(|round| round.stamp).min().unwrap_or(Millis::LATEST)
+    }
+
+    /// Returns a dot above all writes of each retired writer whose watermark can now be made final.
+    ///
+    /// That is possible once all `peers` other copies have completed a round after they began to reject
+    /// the writer: none of its writes can arrive at node `own` for the first time any more.
+    pub fn drained_writers(&self, own: NodeId, peers: usize) -> impl Iterator<Item = Dot> {
+        let agrees = |round: &&CompletedRound| round.retired == self.retired.len();
+        let is_drained = self.rounds_of_peers(own).filter(agrees).count() >= peers;
+        let last = self.retired.iter().copied().map(Dot::last_possible);
+        last.filter(move |dot| is_drained && !self.watermark.sees(*dot))
+    }
+
+    fn rounds_of_peers(&self, own: NodeId) -> impl Iterator<Item = &CompletedRound> {
+        self.rounds.iter().filter(move |(node, _)| **node != own).map(|(_, round)| round)
+    }
+
+    /// Records a flush, which changes the address and deletes all writes of retired writers.
+    pub(super) fn flush(&mut self) {
+        self.flushes += u64::from(kept(Rule::FlushesChangeTheAddress));
+        self.retired.iter().for_each(|writer| self.watermark.add(Dot::last_possible(*writer)));
+    }
+
+    /// Appends the state as a block of a snapshot.
+    pub fn put_block(&self, out: &mut Vec<u8>) {
+        pages::put_value(out, BlockKind::Watermark, self);
+    }
+}
+
+/// The first block in the backup image of a copy. A restore needs it to merge the copies of a partition.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageWatermark {
+    /// The lowest partition id among the copies of the same keys.
+    pub group: PartitionId,
+    /// The copy's watermark.
+    pub watermark: Context,
+}
