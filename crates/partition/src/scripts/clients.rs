@@ -61,8 +61,19 @@ impl Script {
                 batches
             }
             _ => {
-                let Pop::One(_, batch, at) = call.pop(&placing) else {
-                    return Err("its keys are not in one partition".into());
+                let (batch, at) = match call.pop(&placing) {
+                    Pop::One(_, batch, at) => (batch, at),
+                    // Scripts have no Coordinator, so a pop from a later key runs as one batch. Its
+                    // guards cannot stop it: use this only where the earlier keys are empty.
+                    Pop::Spread(mut work, _) => {
+                        let mut batch = work.shares.pop().ok_or("no share")?.1.batch;
+                        let at = batch.len() - 1;
+                        for (_, leaves) in call.leave() {
+                            leaves.iter().for_each(|op| batch.push_op(&op));
+                        }
+                        (batch, at)
+                    }
+                    Pop::Refused(error) => return Err(error.into()),
                 };
                 return self.execute(on, format!("client {client} {POPS} {at}"), batch);
             }
