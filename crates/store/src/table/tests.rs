@@ -397,7 +397,7 @@ impl goldenscript::Runner for Runner {
                     0 => writeln!(out, "{met} items, the end")?,
                     cursor => {
                         let Cursor { prefix, depth, tag } = Cursor::decode(cursor);
-                        let bits = format!("{prefix:031b}");
+                        let bits = format!("{prefix:0width$b}", width = PREFIX_BITS as usize);
                         let bits = &bits[..depth as usize];
                         writeln!(out, "{met} items, next prefix {bits:?} tag {tag:#06x}")?;
                     }
