@@ -96,6 +96,7 @@ fn a_long_command_is_waited_for() {
     let before = terms();
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
+        let _stop = StopAtEnd(&is_over);
         let writers: Vec<_> = [1, 2, 3]
             .map(|node| {
                 let (cluster, keys, is_over) = (&cluster, &keys, &is_over);
@@ -113,16 +114,18 @@ fn a_long_command_is_waited_for() {
                 })
             })
             .into();
-        // Once alone, and once to know how long it takes here: it is to be long.
-        let mut sources = 12;
+        // Double the input until the command outlasts several election timeouts on this machine.
+        let mut copies = 1;
         let took = loop {
+            (copies / 2..copies).for_each(|n| drop(client.say(&format!("COPY {{Z}} {{Z}}{n}"))));
+            let sources: String = (0..copies).map(|n| format!(" {{Z}}{n}").repeat(12)).collect();
             let begun = Instant::now();
-            let united = format!("ZUNIONSTORE {{Z}}d {sources}{}", " {Z}".repeat(sources));
+            let united = format!("ZUNIONSTORE {{Z}}d {}{sources}", 12 * copies);
             assert_eq!(client.say(&united), MEMBERS.to_string());
             if begun.elapsed() > 4 * ELECTION_TIMEOUT {
                 break begun.elapsed();
             }
-            sources *= 2;
+            copies *= 2;
         };
         is_over.store(true, Ordering::Relaxed);
         let longest = writers.into_iter().map(|one| one.join().expect("every write is answered"));
