@@ -154,7 +154,7 @@ fn writing_for_long_leaves_a_short_log_and_a_restart_finds_everything() {
     cluster.ids().for_each(|id| cluster.kill(id));
     start(&mut cluster, 1..=3);
     for id in cluster.ids() {
-        cluster.wait_log(id, &["recovered", "items of 12 partitions"]);
+        cluster.wait_log(id, &["read 12 partitions", "keys from snapshots"]);
         check(&mut cluster.connect(id), KEYS, ROUNDS - 1);
     }
 }
