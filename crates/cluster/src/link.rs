@@ -862,8 +862,9 @@ impl Link {
         let ticked_ms = self.ticked_ms.replace(now_ms).unwrap_or(now_ms);
         let was_stopped = now_ms.saturating_sub(ticked_ms) >= STOPPED_MS;
         if was_stopped && !std::mem::replace(&mut self.spared, true) {
-            (self.control_heard_ms, self.data_heard_ms) = (self.ran_ms, self.ran_ms);
-            self.ponged_ms = self.ran_ms;
+            // The data connection gets no fresh interval: every pong clears `spared`, so repeated
+            // pauses would hide its stall.
+            (self.control_heard_ms, self.ponged_ms) = (self.ran_ms, self.ran_ms);
         }
         self.tick_dialling(now_ms, effects);
         while let Some(held) = self.held.front()

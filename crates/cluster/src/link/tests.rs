@@ -431,6 +431,20 @@ fn a_stall_of_one_connection_in_one_direction_is_redialled_within_3_s() {
 }
 
 #[test]
+fn short_pauses_do_not_hide_a_stalled_data_connection() {
+    let mut wire = Wire::linked();
+    wire.stalled[0] = wire.links[0].data_stream();
+    for _ in 0..4 {
+        wire.run(1_000);
+        wire.stopped[0] = true;
+        wire.run(STOPPED_MS + TICK_MS);
+        wire.stopped[0] = false;
+    }
+    let down = LinkEffect::Down("the data connection was silent for 2800 ms".into());
+    assert_eq!(wire.counted(0, &down), 1, "{:?}", wire.told);
+}
+
+#[test]
 fn keepalives_keep_an_idle_link_up() {
     let mut wire = Wire::linked();
     wire.run(3 * SILENCE_MS);
