@@ -5,6 +5,7 @@
 
 use crate::actors::book::Book;
 use crate::actors::bucket::DiskBusy;
+use crate::actors::log::Stop;
 use crate::metrics::LogCounts;
 use actix_rt::ArbiterHandle;
 use quorate_cluster::watchdog::{BusyCause, ThreadSample, Watchdog};
@@ -65,7 +66,7 @@ impl Monitored {
 }
 
 /// Samples the worker threads and the log's thread until the process exits. Signals `busy` once per
-/// period while the node is busy.
+/// period while the node is busy, and calls `stop` if a worker stays blocked.
 pub async fn run(
     book: Arc<Book>,
     workers: Vec<ArbiterHandle>,
@@ -73,6 +74,7 @@ pub async fn run(
     log_counts: Arc<LogCounts>,
     election_timeout: Duration,
     busy: watch::Sender<()>,
+    stop: Stop,
 ) {
     let mut watchdog = Watchdog::new(workers.len(), election_timeout.as_millis() as u64);
     let period_ms = watchdog.period_ms();
@@ -97,6 +99,13 @@ pub async fn run(
         }
         watchdog.large_write(log_counts.large_write.swap(0, Ordering::Relaxed));
         let cause = watchdog.sample(&samples, log.sample(period_ms));
+        if let Some(number) = watchdog.dead_worker() {
+            let stalled_ms = workers[number].stalled_ms;
+            return stop(&format!(
+                "worker thread {number} has been blocked for {stalled_ms} ms: check the machine for \
+                 swapping or a hung file system, then restart the node"
+            ));
+        }
         if watchdog.watches_log() {
             log.send_probe();
         }

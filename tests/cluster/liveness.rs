@@ -75,3 +75,13 @@ fn a_node_whose_workers_hang_is_replaced() {
         (client.say(&format!("SET {key} x")) == "OK").then_some(())
     });
 }
+
+#[test]
+fn a_node_exits_when_one_worker_stays_blocked() {
+    let mut cluster = start();
+    let [_, mut stream] = connect_to_each_worker(&cluster, 2);
+    stream.write_all(b"ECHO hang\r\n").unwrap();
+    let status = eventually("node 2 exits", 2 * PATIENCE, || cluster.process(2).ended());
+    assert!(!status.success());
+    cluster.wait_log(2, &["worker thread", "has been blocked"]);
+}

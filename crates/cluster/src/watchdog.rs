@@ -12,7 +12,9 @@
 //! | Worker | while it uses CPU time | after an election timeout without CPU time |
 //! | Log | for 1 s of waiting per 8 MiB of a large write | otherwise |
 //!
-//! A node with a hung worker is not reported as busy, so the usual timeouts cause a failover.
+//! A node with a hung worker is not reported as busy, so the usual timeouts cause a failover. Its other
+//! workers may still answer pings, and peers would then wait for their requests forever. The node
+//! therefore exits if the worker stays blocked.
 
 /// Samples per election timeout. A stall is reported within two periods.
 const SAMPLES: u64 = 8;
@@ -20,6 +22,9 @@ const SAMPLES: u64 = 8;
 /// The bounds of the sampling period, in ms.
 const PERIOD_MS_MIN: u64 = 10;
 const PERIOD_MS_MAX: u64 = 100;
+
+/// The node exits when a worker has been hung for this long, in ms.
+const HUNG_MS_MAX: u64 = 10_000;
 
 /// The throughput that a working disk is assumed to have: 8 MiB/s.
 const DISK_BYTES_PER_MS: u64 = (8 << 20) / 1_000;
@@ -78,6 +83,11 @@ impl Watchdog {
         self.disk_allowance_ms > 0
     }
 
+    /// Returns the number of a worker that has been hung for 10 s. The node must then exit.
+    pub fn dead_worker(&self) -> Option<usize> {
+        self.blocked_ms.iter().position(|blocked_ms| *blocked_ms >= self.election_ms + HUNG_MS_MAX)
+    }
+
     /// Takes the samples of one period, and returns the cause if the node is busy.
     pub fn sample(&mut self, workers: &[ThreadSample], log: ThreadSample) -> Option<BusyCause> {
         let period_ms = self.period_ms();
@@ -122,6 +132,20 @@ mod tests {
         let mut watchdog = Watchdog::new(2, 600);
         assert_eq!(busy_ms(&mut watchdog, [Blocked, Running], Responsive), 525);
         assert_eq!(watchdog.sample(&[Running; 2], Responsive), Some(BusyCause::Worker));
+    }
+
+    #[test]
+    fn a_worker_is_dead_after_10_s_without_any_cpu_time() {
+        let mut watchdog = Watchdog::new(2, 600);
+        for _ in 0..2 {
+            watchdog.sample(&[Running; 2], Responsive);
+            for _ in 0..10_600 / watchdog.period_ms() {
+                watchdog.sample(&[Running, Blocked], Responsive);
+            }
+            assert_eq!(watchdog.dead_worker(), None);
+        }
+        watchdog.sample(&[Running, Blocked], Responsive);
+        assert_eq!(watchdog.dead_worker(), Some(1));
     }
 
     #[test]

@@ -492,7 +492,8 @@ impl Plan {
     fn start_watchdog(&self, book: Arc<Book>, counts: Arc<LogCounts>) {
         let Arbiters::On { buckets, log, control, .. } = self.arbiters.clone() else { return };
         let timeout = self.config.replication.election_timeout;
-        control.spawn(watchdog::run(book, buckets, log, counts, timeout, self.busy.clone()));
+        let (busy, stop) = (self.busy.clone(), self.birth.stop);
+        control.spawn(watchdog::run(book, buckets, log, counts, timeout, busy, stop));
     }
 
     /// Makes replicas of other generations of the node's partitions.
