@@ -95,10 +95,13 @@ fn open_as_it_is(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Re
     match_up(&latest, &found.groups, &mut log, &directory.snapshots_dir())?;
     latest.iter().for_each(|(id, snapshot)| log.note_snapshot(*id, snapshot.bytes));
     directory.mark_segment(log.newest())?;
-    if directory.went_down(boot) {
-        // A sole replica may have acknowledged what it has lost, and copies elsewhere have heard of it.
-        let copies =
-            relaxed(config, &placement, node).filter(|id| config.class_of(*id).is_eventual());
+    if directory.was_interrupted() {
+        // Other replicas may hold writes that this log has lost. Under the old writer id, the
+        // watermark would pass those writes and delete them everywhere.
+        let copies = placement.held_by(node).filter(|id| {
+            let class = config.class_of(*id);
+            class.is_eventual() && is_logged(class.durability)
+        });
         let term = |id: &PartitionId| {
             let log = found.groups.get(id)?;
             // A group's state begins with its term; an entry has it behind its kind, and may have reached the

@@ -4,6 +4,7 @@ use crate::harness::{Client, Cluster, PATIENCE, eventually, show};
 use crate::operations::{admin, done};
 use std::collections::BTreeSet;
 use std::fs;
+use std::process::Command;
 use std::time::Instant;
 
 const EVENTUAL: &str = "{ mode: eventual, replicas: 3, durability: interval }";
@@ -564,6 +565,34 @@ fn tombstones_of_replaced_writers_are_collected() {
             cluster.ids().all(|id| records(&cluster, id) == Some(0)).then_some(())
         });
     }
+}
+
+#[test]
+fn a_volume_snapshot_of_one_node_deletes_no_later_write() {
+    let mut cluster = Cluster::start_networked_of(3, EVENTUAL);
+    let names = |prefix: &str| (0..50).map(|n| format!("{prefix}:{n}")).collect::<Vec<_>>();
+    let snapshot = cluster.data(3).with_extension("snapshot");
+    cluster.pause(3);
+    let copied = Command::new("cp").arg("-a").arg(cluster.data(3)).arg(&snapshot).status();
+    assert!(copied.expect("cp").success());
+    cluster.resume(3);
+    for_all(&mut cluster.connect(3), &names("lost"), "SET {} 1", "OK");
+    agreed(&cluster, &names("lost"));
+
+    cluster.kill(3);
+    fs::remove_dir_all(cluster.data(3)).expect("the directory is removed");
+    fs::rename(snapshot, cluster.data(3)).expect("the snapshot is put back");
+    cluster.network().isolate(3);
+    cluster.spawn(3);
+    cluster.wait_ready(3);
+    // A tombstone is collected only after the writer's watermark has advanced.
+    for_all(&mut cluster.connect(3), &names("new"), "SET {} 1", "OK");
+    for_all(&mut cluster.connect(3), &names("new"), "DEL {}", "1");
+    eventually("the watermark advances", PATIENCE, || (records(&cluster, 3)? == 0).then_some(()));
+
+    cluster.network().heal();
+    wait_compared(&cluster);
+    assert!(agreed(&cluster, &names("lost")).iter().all(|values| *values == set(["1"])));
 }
 
 /// The dots in the backup are below the watermarks of the cluster that made it.

@@ -349,10 +349,10 @@ impl<D: Disk> Directory<D> {
         Ok(self.record.life)
     }
 
-    /// Whether the node ran when the machine went down: it may lack what it had not synced.
-    pub fn went_down(&self, boot: &str) -> bool {
-        let Record { clean, formed, boot: last, .. } = &self.record;
-        !clean && *formed && (boot.trim().is_empty() || last.as_deref() != Some(boot.trim()))
+    /// Returns whether the last run ended without a clean stop. The log may then lack its last
+    /// writes: after a power loss, or if the directory is a snapshot of a running node's volume.
+    pub fn was_interrupted(&self) -> bool {
+        !self.record.clean && self.record.formed
     }
 
     /// Under which numbers the copies of eventual tables have written, beside those of their replicas.
