@@ -15,9 +15,11 @@ use crate::output;
 use quorate_base::ids::{TABLES, TableIndex};
 use quorate_commands::dump::backup::{Commands, commands};
 use quorate_resp::Value;
+use quorate_store::eventual::context::Context;
 use quorate_store::pages::PagedItem;
-use std::collections::BTreeMap;
-use std::path::Path;
+use quorate_store::value::Encoding;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -50,6 +52,8 @@ pub(super) struct Verified<'a> {
     dir: &'a Path,
     manifest: Manifest,
     needed: TablesNeeded,
+    /// The files that contain records of eventual tables.
+    eventual: BTreeSet<PathBuf>,
 }
 
 /// Reads a backup and checks it against its manifest.
@@ -57,16 +61,21 @@ pub(super) fn verify(dir: &Path) -> Result<Verified<'_>, String> {
     let manifest = Manifest::read(dir)?;
     let (keys, files) = (manifest.keys, manifest.images.len());
     output::tell(&format!("verifying {keys} keys in {files} files"));
-    let mut needed = TablesNeeded::default();
+    let (mut needed, mut eventual) = (TablesNeeded::default(), BTreeSet::new());
     for image in &manifest.images {
         let path = dir.join(&image.file);
-        let Found { bytes, keys, crc32 } = inspect(&path, &mut |item| needed.note(&item))?;
+        let mut has_records = false;
+        let Found { bytes, keys, crc32 } = inspect(&path, &mut |item| {
+            needed.note(&item);
+            has_records |= matches!(item.value.encoding(), Encoding::Siblings | Encoding::Pieces);
+        })?;
         let Image { bytes: bytes_then, keys: keys_then, crc32: crc32_then, .. } = *image;
         if (bytes, keys, crc32) != (bytes_then, keys_then, crc32_then) {
             return Err(format!("{} is damaged: its checksum differs", path.display()));
         }
+        eventual.extend(has_records.then_some(path));
     }
-    Ok(Verified { dir, manifest, needed })
+    Ok(Verified { dir, manifest, needed, eventual })
 }
 
 impl Verified<'_> {
@@ -90,7 +99,13 @@ impl Verified<'_> {
         let (mut plain, mut copies) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
         for path in images.iter().map(|image| self.dir.join(&image.file)) {
             match ImageFile::watermark(&path)? {
-                Some(mark) => copies.entry(mark.group).or_default().push((path, mark.watermark)),
+                Some(mark) => {
+                    copies.entry(Some(mark.group)).or_default().push((path, mark.watermark))
+                }
+                // Older backups do not name an image's partition, so all their images form one group.
+                None if self.eventual.contains(&path) => {
+                    copies.entry(None).or_default().push((path, Context::default()));
+                }
                 None => plain.push(path),
             }
         }
