@@ -505,7 +505,7 @@ impl<'a> Call<'a> {
 }
 
 /// The row of a request's command; what is none, or has too few or too many words, is answered.
-#[inline]
+#[inline(always)]
 pub fn resolve(argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<&'static Spec> {
     let Some(spec) = spec::lookup(argv.name()) else {
         unknown_command(argv, reply);

@@ -82,7 +82,7 @@ pub enum Plan {
 
 /// The operation of a command with one key; nothing if it has none, several, or one that is too
 /// long: then [`plan`] knows. The usual case, so it costs two hashes and no allocation.
-#[inline]
+#[inline(always)]
 pub fn route_one(spec: &Spec, argv: Argv<'_>, place: &Placing<'_>) -> Option<OpHead> {
     let Run::Data(data) = &spec.run else { return None };
     if data.split != Split::Single {
