@@ -102,6 +102,18 @@ impl TestPartition {
         contents
     }
 
+    /// Returns the sorted lines of the replies to all reads of an eventual key, without its context.
+    fn replies(&mut self, key: &[u8]) -> Vec<String> {
+        let mut lines = Vec::new();
+        for name in ["get", "smembers", "hgetall", "pexpiretime", "v.get"] {
+            let reply = self.run(&[name.as_bytes(), key]).escape_ascii().to_string();
+            let context = if name == "v.get" { 3 } else { 0 };
+            lines.extend(reply.split("\\r\\n").skip(context).map(|line| format!("{name} {line}")));
+        }
+        lines.sort();
+        lines
+    }
+
     /// Encodes all items as snapshots and backups do, and decodes them again.
     fn read_back(&mut self, put: &mut dyn FnMut(PagedItem<'_>)) {
         let mut blocks = Vec::new();
@@ -136,8 +148,13 @@ impl TestPartition {
             }
         });
         assert_eq!(restarted.contents(), expected, "after a snapshot");
-        assert_eq!(restored.contents(), expected, "after a backup");
-        if self.rule.is_none() {
+        if self.rule.is_some() {
+            // A restore writes new dots, so only the replies are equal.
+            for key in expected.keys() {
+                assert_eq!(restored.replies(key), self.replies(key), "after a backup");
+            }
+        } else {
+            assert_eq!(restored.contents(), expected, "after a backup");
             for (key, (expires, _)) in &expected {
                 let (payload, at) =
                     (self.dump(key).unwrap(), expires.map_or(0, |at| at.0).to_string());
@@ -424,7 +441,8 @@ fn version_counters_survive_at_their_limits() {
         seen.write(&mut record);
         record.push(0);
         let mut partition = TestPartition::new(Some(SiblingRule::All));
-        assert_eq!(partition.run(&[&b"v.merge"[..], b"k", &record]), OK);
+        let value = Value::Encoded(Encoding::Siblings, &record);
+        assert!(partition.tables.restore(&PagedItem { value, ..string_item(b"", None) }));
         assert_eq!(partition.say("set k v") == "+OK\r\n", is_writable);
         partition.assert_survives();
     }

@@ -301,11 +301,11 @@ fn a_batch_takes_effect_in_its_order_whatever_waits() {
 /// moment: a vote in the log cannot be taken back.
 #[test]
 fn a_watched_key_that_expires_while_its_transaction_is_logged_is_still_seen() {
-    const LIFE: u64 = 50;
-    for (late, logged) in [(0, true), (1, true), (LIFE, true), (LIFE, false), (0, false)] {
+    // A key that expires sooner makes the transaction lock its keys first.
+    const LIFE: u64 = 9_000;
+    for (late, logged) in [(0, true), (LIFE, true), (LIFE + 50, true), (LIFE, false), (0, false)] {
         let mut alone = Alone::new(1, logged);
-        let born = alone.mono;
-        for (code, words) in [(SET, &["a", "1", "PX", "50"][..]), (WATCH, &["a"])] {
+        for (code, words) in [(SET, &["a", "1", "PX", "9000"][..]), (WATCH, &["a"])] {
             let mut batch = Batch::new();
             alone.op(&mut batch, code, words);
             alone.execute(batch);
@@ -320,7 +320,6 @@ fn a_watched_key_that_expires_while_its_transaction_is_logged_is_still_seen() {
         let mut batch = Batch::new();
         alone.op(&mut batch, SET, &["a", "x", "GET"]);
         let txn = TxnId { node: NodeId(2), incarnation: Incarnation(1), sequence: 1, attempt: 0 };
-        alone.mono = born + LIFE - 1;
         alone.tell(ToPartition::Prepare(Box::new(Prepare {
             txn,
             age: Age { time: 0, node: NodeId(2), tie: 1 },
