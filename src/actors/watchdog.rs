@@ -8,8 +8,10 @@ use crate::actors::bucket::DiskBusy;
 use crate::actors::log::Stop;
 use crate::metrics::LogCounts;
 use actix_rt::ArbiterHandle;
+use quorate_base::ids::Now;
 use quorate_cluster::watchdog::{BusyCause, ThreadSample, Watchdog};
 use quorate_sys::clock::ThreadClock;
+use quorate_wire::BusyStamp;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -73,8 +75,8 @@ pub async fn run(
     log: ArbiterHandle,
     log_counts: Arc<LogCounts>,
     election_timeout: Duration,
-    busy: watch::Sender<()>,
-    stop: Stop,
+    busy: watch::Sender<BusyStamp>,
+    (clock, stop): (fn() -> Now, Stop),
 ) {
     let mut watchdog = Watchdog::new(workers.len(), election_timeout.as_millis() as u64);
     let period_ms = watchdog.period_ms();
@@ -110,7 +112,8 @@ pub async fn run(
             log.send_probe();
         }
         if cause.is_some() {
-            busy.send_replace(());
+            let now = clock();
+            busy.send_replace(BusyStamp { wall: now.wall.0, mono: now.mono });
             book.tell_busy(book.node);
         }
         if cause == Some(BusyCause::Disk) {

@@ -1,9 +1,11 @@
 //! A busy node keeps its leaderships, whatever code it is running. A hung node loses them.
 
-use crate::harness::{Cluster, PATIENCE, dial, eventually, expect};
+use crate::harness::{Cluster, PATIENCE, StopAtEnd, dial, eventually, expect};
 use std::io::Write;
 use std::net::TcpStream;
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::channel;
 
 /// Starts three nodes with `liveness.c` preloaded.
 fn start() -> Cluster {
@@ -52,6 +54,30 @@ fn a_long_computation_on_any_worker_deposes_no_leader() {
         expect(&mut stream, "$4\r\nspin\r\n");
     }
     assert_eq!(terms(&cluster), before);
+}
+
+#[test]
+fn forwarded_commands_run_between_long_computations() {
+    let cluster = start();
+    let keys = cluster.keys_on(2, "forwarded", 2);
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _stop = StopAtEnd(&stop);
+        let (spun, spinning) = channel();
+        for mut stream in connect_to_each_worker(&cluster, 2) {
+            let (stop, spun) = (&stop, spun.clone());
+            scope.spawn(move || {
+                while !stop.load(Ordering::Relaxed) {
+                    stream.write_all(b"ECHO spin\r\n").unwrap();
+                    expect(&mut stream, "$4\r\nspin\r\n");
+                    let _ = spun.send(());
+                }
+            });
+        }
+        assert_eq!(spinning.iter().take(2).count(), 2);
+        let mut client = cluster.connect(1);
+        keys.iter().for_each(|key| assert_eq!(client.say(&format!("GET {key}")), "nil"));
+    });
 }
 
 #[test]

@@ -132,7 +132,7 @@ fn forgeries(known: &Hello, claimed: NodeId) -> Vec<Vec<u8>> {
         Packet::Verified(vec![PartitionId(u16::MAX)]),
         Packet::Claim(known.nonce),
         Packet::Yours(known.nonce, true),
-        Packet::Ping { number: u64::MAX, seen: u64::MAX, abandoned: u64::MAX },
+        Packet::Ping { number: u64::MAX, seen: u64::MAX, abandoned: u64::MAX, busy: None },
         Packet::Pong(u64::MAX),
         Packet::Ready,
         Packet::Refused,

@@ -432,6 +432,15 @@ impl Link {
         self.heard_there_ms.map_or(0, |heard| heard.saturating_add(lease_ms))
     }
 
+    /// Extends the serving lease after a ping has confirmed a busy report from `sent_ms`. The report
+    /// has restarted the other node's timeout, as a pong does. Call this after [`Link::hear`] of that
+    /// ping, which revokes the requests that the lease must not cover.
+    pub fn confirm_busy(&mut self, sent_ms: u64) {
+        if self.up {
+            self.heard_there_ms = self.heard_there_ms.max(Some(sent_ms));
+        }
+    }
+
     /// This node can serve the other one: it is dialled.
     pub fn begin(&mut self, effects: &mut Vec<LinkEffect>) {
         self.dial_at_once(effects);

@@ -111,15 +111,26 @@ pub enum Packet {
         seen: u64,
         /// The id of the last request that the sender may have abandoned, or 0.
         abandoned: u64,
+        /// The stamp of the last [`Packet::Busy`] that made the sender wait longer.
+        busy: Option<BusyStamp>,
     },
     /// The answer, with the same number.
     Pong(u64),
     /// Long work keeps the node from answering.
-    Busy,
+    Busy(BusyStamp),
     /// Which users the sender has: twice a second, and when they change.
     Users(Box<UsersNews>),
     /// Traffic for the data connection, sent with each ping.
     Keepalive,
+}
+
+/// The clocks of a node when it reported that it was busy. Only that node interprets them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BusyStamp {
+    /// Unix time in ms.
+    pub wall: u64,
+    /// Monotonic time in ms.
+    pub mono: u64,
 }
 
 /// The data from which a receiver decides whether a prepare's coordinator still waits for the vote.
@@ -379,7 +390,7 @@ impl Packet {
             | Packet::Pong(_)
             | Packet::Users(_)
             | Packet::Keepalive
-            | Packet::Busy => Ok(()),
+            | Packet::Busy(_) => Ok(()),
         }
     }
 }

@@ -34,6 +34,7 @@ use quorate_store::eventual::record::SiblingRule;
 use quorate_store::tables::KeyHasher;
 use quorate_txn::coordinator::{Strength, Survives, Transactions};
 use quorate_wal::Directory;
+use quorate_wire::BusyStamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -57,7 +58,7 @@ struct Plan {
     birth: Birth,
     setup: Setup,
     /// The watchdog's signal to the control connections.
-    busy: watch::Sender<()>,
+    busy: watch::Sender<BusyStamp>,
 }
 
 /// What the node knows of its earlier lives, and which life this is.
@@ -492,8 +493,8 @@ impl Plan {
     fn start_watchdog(&self, book: Arc<Book>, counts: Arc<LogCounts>) {
         let Arbiters::On { buckets, log, control, .. } = self.arbiters.clone() else { return };
         let timeout = self.config.replication.election_timeout;
-        let (busy, stop) = (self.busy.clone(), self.birth.stop);
-        control.spawn(watchdog::run(book, buckets, log, counts, timeout, busy, stop));
+        let (busy, env) = (self.busy.clone(), (self.birth.clock, self.birth.stop));
+        control.spawn(watchdog::run(book, buckets, log, counts, timeout, busy, env));
     }
 
     /// Makes replicas of other generations of the node's partitions.

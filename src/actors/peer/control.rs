@@ -11,7 +11,7 @@ use actix::Addr;
 use actix_rt::ArbiterHandle;
 use quorate_cluster::link::StreamId;
 use quorate_transport::stream::{DetachedStream, Stream, Writer};
-use quorate_wire::Packet;
+use quorate_wire::{BusyStamp, Packet};
 use std::io;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -24,7 +24,7 @@ pub struct ControlThread {
     /// The thread.
     pub arbiter: ArbiterHandle,
     /// Signalled by the watchdog while the node is busy.
-    pub busy: watch::Receiver<()>,
+    pub busy: watch::Receiver<BusyStamp>,
 }
 
 impl ControlThread {
@@ -68,11 +68,8 @@ async fn write(
     mut queue: mpsc::Receiver<Vec<u8>>,
     mut opened: oneshot::Receiver<()>,
     open_reader: oneshot::Sender<()>,
-    mut busy: watch::Receiver<()>,
+    mut busy: watch::Receiver<BusyStamp>,
 ) -> io::Result<()> {
-    let mut busy_frame = Vec::new();
-    frame::push(&Packet::Busy, &mut busy_frame)
-        .map_err(|error| io::Error::other(error.to_string()))?;
     let mut open_reader = Some(open_reader);
     loop {
         tokio::select! {
@@ -86,7 +83,11 @@ async fn write(
                 let _ = open_reader.send(());
                 busy.mark_unchanged();
             }
-            Ok(()) = busy.changed(), if open_reader.is_none() => write_all(writer, &busy_frame).await?,
+            Ok(()) = busy.changed(), if open_reader.is_none() => {
+                let (packet, mut bytes) = (Packet::Busy(*busy.borrow()), Vec::new());
+                frame::push(&packet, &mut bytes).map_err(|error| io::Error::other(error.to_string()))?;
+                write_all(writer, &bytes).await?;
+            }
         }
     }
 }
