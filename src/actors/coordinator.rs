@@ -98,6 +98,8 @@ pub struct Begin(pub Vec<Start>);
 pub struct Start {
     /// What is to be done.
     pub work: Work,
+    /// Whether it is refused after a short wait for a lock or a leader.
+    pub fails_fast: bool,
     /// Where the end is told.
     pub ended: oneshot::Sender<Ended>,
 }
@@ -497,11 +499,15 @@ impl Handler<Begin> for Coordinator {
     type Result = ();
 
     fn handle(&mut self, Begin(starts): Begin, _: &mut Context<Self>) {
-        for Start { work, ended } in starts {
+        for Start { work, fails_fast, ended } in starts {
             self.next_client += 1;
             let client = ClientId(self.next_client);
             self.clients.insert(client, ended);
-            self.arrivals.push((client, work));
+            if fails_fast {
+                self.transactions.begin_fail_fast(client, work, (self.clock)(), &mut self.effects);
+            } else {
+                self.arrivals.push((client, work));
+            }
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Clients that wait for data, against real processes: on any node, through the loss of a leader.
 
 use crate::harness::{Cluster, PATIENCE, dial, eventually};
+use crate::scripts::hold;
 use redis::Value;
 use std::fmt::Display;
 use std::io::Write;
@@ -293,4 +294,43 @@ fn acknowledging_nothing_changes_nothing() {
     assert_eq!(one.say("MULTI"), "OK");
     assert_eq!(one.say("SET done 1"), "QUEUED");
     assert_eq!(one.say("EXEC"), "[OK]");
+}
+
+#[test]
+fn clients_stuck_on_an_earlier_key_neither_fail_nor_hold_up_a_later_key() {
+    let cluster = Cluster::start_with("limits: { script_time: 600s }\n");
+    cluster.connect(1).say("CONFIG SET lua-time-limit 50");
+    let (high, low) = (cluster.key_on(1, "high"), cluster.key_on(2, "low"));
+    let line = format!("BLPOP {high} {low} 0");
+    let stuck: Vec<_> = (0..30).map(|_| begin(&cluster, 3, &line)).collect();
+    let free = begin(&cluster, 3, &format!("BLPOP {low} 0"));
+    let _holder = hold(&cluster, 1, &high);
+    let mut client = cluster.connect(1);
+    client.say(&format!("RPUSH {low} 1 2"));
+    // If each stuck client kept its turn for a second, this would time out.
+    assert_eq!(took(&free), popped(&low, 1));
+    assert_eq!(client.say("FUNCTION KILL"), "OK");
+    let reply = eventually("a stuck client is served", PATIENCE, || {
+        stuck.iter().find_map(|one| one.try_recv().ok())
+    });
+    assert_eq!(reply, popped(&low, 2));
+    assert!(stuck.iter().all(|one| one.try_recv().is_err()));
+}
+
+#[test]
+fn a_client_that_leaves_while_an_earlier_key_is_locked_pops_nothing() {
+    let cluster = Cluster::start_with("limits: { script_time: 600s, lock_wait: 60s }\n");
+    cluster.connect(1).say("CONFIG SET lua-time-limit 0");
+    let (high, low) = (cluster.key_on(1, "high"), cluster.key_on(2, "low"));
+    let mut leaver = dial(cluster.ports(3).client);
+    leaver.write_all(format!("BLPOP {high} {low} 0\r\n").as_bytes()).unwrap();
+    eventually("the client waits", PATIENCE, || (blocked(&cluster, 3) == 1).then_some(()));
+    let _holder = hold(&cluster, 1, &high);
+    let mut client = cluster.connect(1);
+    client.say(&format!("RPUSH {low} job"));
+    std::thread::sleep(WHILE);
+    drop(leaver);
+    eventually("the client is gone", PATIENCE, || (blocked(&cluster, 3) == 0).then_some(()));
+    assert_eq!(client.say("FUNCTION KILL"), "OK");
+    assert_eq!(client.say(&format!("LLEN {low}")), "1");
 }

@@ -20,6 +20,9 @@
 //! joins its queues in the order of its keys: the client ahead on `a` joined `a` earlier, so each link
 //! in a chain of waiting clients leads back in time.
 //!
+//! If a key's leader does not answer, the client cannot use a turn on a later key. It then leaves the
+//! later queues, so that it delays no other client, and rejoins them in order.
+//!
 //! This module has no clock or socket: the Session reports timeouts.
 
 use super::argv::{Argv, ArgvBuf};
@@ -55,6 +58,8 @@ pub struct BlockedCall {
     has_slept: bool,
     /// Whether it has a single key, and a linearizable read during the call found that key empty.
     was_empty: bool,
+    /// Whether a request to join a queue was slow or failed, and some queue is still to be joined.
+    is_stalled: bool,
     deadline: CallDeadline,
     /// The latest attempt.
     attempt: Attempt,
@@ -110,6 +115,11 @@ struct AwaitedKey {
 impl AwaitedKey {
     fn is_asked(&self) -> bool {
         matches!(self.standing, QueueStanding::Asked { .. })
+    }
+
+    /// Returns whether the client has no current report on the key.
+    fn is_unknown(&self) -> bool {
+        self.is_asked() || self.standing == QueueStanding::Away
     }
 }
 
@@ -187,6 +197,7 @@ impl BlockedCall {
             kind,
             has_slept: false,
             was_empty: false,
+            is_stalled: false,
             deadline: CallDeadline::Pending,
             attempt: Attempt::AllKeys,
         };
@@ -209,14 +220,19 @@ impl BlockedCall {
         push(batch, *head, self.argv.argv().get(*word), step, &waiter, (*place, want));
     }
 
-    /// Returns the requests to join or rejoin queues that are due now, one batch per partition. Pass all
-    /// replies to [`BlockedCall::hear`] before the next call.
+    /// Returns the requests to join or rejoin queues that are due now, one batch per partition. Pass
+    /// each batch's replies to [`BlockedCall::hear`]. A partition has one request in flight at a time.
     pub fn ask(&mut self) -> Vec<(PartitionId, Batch)> {
         let mut batches: BTreeMap<PartitionId, Batch> = BTreeMap::new();
         let joins = self.next_to_join();
-        for index in 0..self.keys.len() {
+        let asked = self.keys.iter().filter(|key| key.is_asked());
+        let in_flight: BTreeSet<PartitionId> = asked.map(|key| key.head.partition).collect();
+        for index in 0..self.usable_keys() {
             let key = &self.keys[index];
-            if key.standing == QueueStanding::Away && (key.place != 0 || joins.contains(&index)) {
+            if key.standing == QueueStanding::Away
+                && (key.place != 0 || joins.contains(&index))
+                && !in_flight.contains(&key.head.partition)
+            {
                 self.push(batches.entry(key.head.partition).or_default(), index, QueueStep::Wait);
                 let key = &mut self.keys[index];
                 key.standing = QueueStanding::Asked { is_told: false, is_drained: false };
@@ -224,6 +240,30 @@ impl BlockedCall {
             }
         }
         batches.into_iter().collect()
+    }
+
+    /// Records that a request to join a queue is slow or has failed, or that an attempt was refused.
+    pub fn stall(&mut self) {
+        self.is_stalled = self.kind == BlockingKind::Pop;
+    }
+
+    /// Returns the requests to leave the queues that a stalled client would only hold up.
+    pub fn release(&mut self) -> Vec<(PartitionId, Batch)> {
+        self.is_stalled = self.is_stalled && self.keys.iter().any(AwaitedKey::is_unknown);
+        let later = self.usable_keys()..self.keys.len();
+        let later: Vec<usize> = later.filter(|index| !self.keys[*index].is_asked()).collect();
+        self.leave_keys(later)
+    }
+
+    /// Returns the number of leading keys whose queues the client may be in.
+    fn usable_keys(&self) -> usize {
+        let stalled_at = self.is_stalled.then(|| self.keys.iter().position(AwaitedKey::is_unknown));
+        stalled_at.flatten().map_or(self.keys.len(), |index| index + 1)
+    }
+
+    /// Returns whether the call has more than one key.
+    pub fn has_several_keys(&self) -> bool {
+        self.keys.len() > 1
     }
 
     /// Returns the keys whose queues the client may now join for the first time.
@@ -306,9 +346,11 @@ impl BlockedCall {
         }
     }
 
-    /// The leaders of these partitions do not know of it any more.
+    /// Records that the leaders of these partitions no longer know the client. Keys with a request in
+    /// flight are skipped: call this again after the reply.
     pub fn lose(&mut self, is_lost: impl Fn(PartitionId) -> bool) {
-        for key in self.keys.iter_mut().filter(|key| is_lost(key.head.partition)) {
+        for key in self.keys.iter_mut().filter(|key| !key.is_asked() && is_lost(key.head.partition))
+        {
             key.standing = QueueStanding::Away;
         }
     }
@@ -480,14 +522,20 @@ impl BlockedCall {
             // The command was not executed. `CLUSTERDOWN` has already waited for a failover.
             _ if reply.starts_with(b"-CLUSTERDOWN ") => self.is_expired(),
             _ if reply.starts_with(b"-TRYAGAIN ") => self.deadline == CallDeadline::Overdue,
+            // As in Redis, a long script does not fail a client that is already blocked.
+            _ if reply.starts_with(b"-BUSY ") => !self.has_slept || self.is_expired(),
             _ => true,
         }
     }
 
     /// The client waits no more: what the leaders are told that know of it.
     pub fn leave(&mut self) -> Vec<(PartitionId, Batch)> {
+        self.leave_keys(0..self.keys.len())
+    }
+
+    fn leave_keys(&mut self, keys: impl IntoIterator<Item = usize>) -> Vec<(PartitionId, Batch)> {
         let mut batches: BTreeMap<PartitionId, Batch> = BTreeMap::new();
-        for index in 0..self.keys.len() {
+        for index in keys {
             if std::mem::take(&mut self.keys[index].is_queued) {
                 let batch = batches.entry(self.keys[index].head.partition).or_default();
                 self.push(batch, index, QueueStep::Leave);

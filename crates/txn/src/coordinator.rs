@@ -350,7 +350,7 @@ impl<M: Machine> Transactions<M> {
     /// As [`Transactions::begin`], but each wait for locks or a leader lasts at most [`FAIL_FAST_MS`].
     ///
     /// This is for a batch of independent script calls. Its client splits the batch after a refusal, so
-    /// that the other calls do not wait for the keys of one.
+    /// that the other calls do not wait for the keys of one. Blocking commands also use it, and retry.
     pub fn begin_fail_fast(
         &mut self,
         client: ClientId,
@@ -358,8 +358,13 @@ impl<M: Machine> Transactions<M> {
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
+        let until = self.patience.look(now.mono) + FAIL_FAST_MS;
         let Some(txn) = self.admit(client, work, now, effects) else { return };
-        txn.fails_fast = true;
+        match txn.work.mode {
+            // Each step of a script starts a new wait.
+            Mode::Interactive { .. } => txn.fails_fast = true,
+            _ => txn.until = txn.until.min(until),
+        }
         let sequence = txn.id.sequence;
         self.attempt(sequence, now, effects);
     }

@@ -8,6 +8,7 @@ use super::ask::{send, settled};
 use super::transaction::conclude;
 use super::{READ_BYTES, Session, node_query, place};
 use crate::actors::local::{Local, News, Office};
+use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_base::ids::PartitionId;
 use quorate_batch::Replies;
 use quorate_commands::blocked::{BlockedCall, Pop, is_failure, is_nil};
@@ -33,15 +34,20 @@ const OVERTIME: Duration = Duration::from_secs(2);
 
 const UNBLOCKED: &[u8] = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";
 
-/// Answers of leaders that are asked for a place.
-type Asked = Pin<Box<dyn Future<Output = io::Result<Vec<(PartitionId, Replies)>>>>>;
+/// A leader that has not answered for this long counts as unavailable: see [`BlockedCall::stall`].
+const STALL: Duration = Duration::from_millis(250);
+
+/// A leader's answer to a request to join its queues.
+type Asked = Pin<Box<dyn Future<Output = io::Result<(PartitionId, Replies)>>>>;
 
 /// What ends the wait for the next thing to do.
 enum Event {
     /// The client has left, or the Session is to end.
     Gone,
     News(Vec<News>),
-    Heard(Vec<(PartitionId, Replies)>),
+    Heard((PartitionId, Replies)),
+    /// A leader is slow to answer.
+    Stalled,
     /// A pause is over.
     GoOn,
     /// The client's time has come.
@@ -52,7 +58,9 @@ enum Event {
 #[derive(Default)]
 struct Wait {
     late: Option<Pin<Box<Sleep>>>,
-    asked: Option<Asked>,
+    asked: FuturesUnordered<Asked>,
+    /// Runs while a call with several keys waits for a leader's answer.
+    stall: Option<Pin<Box<Sleep>>>,
     /// No leader is asked before then.
     pause: Option<Pin<Box<Sleep>>>,
     /// A `CLIENT PAUSE` holds its command back.
@@ -111,7 +119,8 @@ impl Session {
             if call.has_slept() {
                 self.mark_blocked(true);
             }
-            if wait.asked.is_none() && std::mem::take(&mut wait.has_moved) {
+            if wait.has_moved {
+                wait.has_moved = !wait.asked.is_empty();
                 call.lose(|partition| !wait.knows(partition, &self.local));
             }
             if call.is_timed_out() {
@@ -123,7 +132,10 @@ impl Session {
                     None => continue,
                 }
             }
-            if wait.asked.is_none() && wait.pause.is_none() && !wait.is_held {
+            for (partition, batch) in call.release() {
+                send(&self.local, partition, batch);
+            }
+            if wait.pause.is_none() && !wait.is_held {
                 wait.ask(call, &self.local);
             }
             match poll_fn(|context| self.poll_event(&mut wait, context)).await? {
@@ -137,14 +149,14 @@ impl Session {
                     wait.late = Some(Box::pin(sleep(OVERTIME)));
                 }
                 Event::GoOn => {}
-                Event::Heard(answers) => {
-                    for (partition, replies) in answers {
-                        let Err(error) = call.hear(partition, &replies) else { continue };
-                        if !call.has_waited() {
-                            return Ok(error);
-                        }
-                        wait.pause = Some(Box::pin(sleep(PAUSE)));
+                Event::Stalled => call.stall(),
+                Event::Heard((partition, replies)) => {
+                    let Err(error) = call.hear(partition, &replies) else { continue };
+                    if !call.has_waited() {
+                        return Ok(error);
                     }
+                    call.stall();
+                    wait.pause = Some(Box::pin(sleep(PAUSE)));
                 }
                 Event::News(news) => {
                     for one in news {
@@ -185,6 +197,9 @@ impl Session {
         if call.popped(&reply, left) {
             return Ok(Some(if is_nil(&reply) { self.nothing() } else { reply }));
         }
+        if is_failure(&reply) {
+            call.stall();
+        }
         wait.misses += 1;
         if wait.misses >= MISSES_MAX || is_failure(&reply) {
             (wait.misses, wait.pause) = (0, Some(Box::pin(sleep(PAUSE))));
@@ -216,7 +231,8 @@ impl Session {
                 left = has_left.then_some(partition);
             }
             Pop::Spread(work, layout) => {
-                let ended = self.coordinate(work).await?;
+                // The socket is not read meanwhile. A long wait could pop for a client that has left.
+                let ended = self.coordinate_as(work, !call.is_expired()).await?;
                 let resp3 = self.state.client.resp3;
                 conclude(ended, &mut Reply::new(&mut reply, resp3), |replies, reply| {
                     layout.merge(&replies, reply);
@@ -238,11 +254,12 @@ impl Session {
         if let Poll::Ready(news) = self.entry.alarm.poll(context) {
             return Poll::Ready(Ok(Event::News(news)));
         }
-        if let Some(asked) = &mut wait.asked
-            && let Poll::Ready(answers) = asked.as_mut().poll(context)
-        {
-            wait.asked = None;
-            return Poll::Ready(answers.map(Event::Heard));
+        if let Poll::Ready(Some(answer)) = wait.asked.poll_next_unpin(context) {
+            wait.stall.take_if(|_| wait.asked.is_empty());
+            return Poll::Ready(answer.map(Event::Heard));
+        }
+        if wait.stall.take_if(|stall| stall.as_mut().poll(context).is_ready()).is_some() {
+            return Poll::Ready(Ok(Event::Stalled));
         }
         if let Some(pause) = &mut wait.pause
             && pause.as_mut().poll(context).is_ready()
@@ -285,25 +302,16 @@ impl Session {
 impl Wait {
     /// Asks leaders that do not know of the client for a place.
     fn ask(&mut self, call: &mut BlockedCall, local: &Rc<Local>) {
-        let batches = call.ask();
-        if batches.is_empty() {
-            return;
-        }
-        for (partition, _) in &batches {
-            self.offices.retain(|(known, _)| known != partition);
-            self.offices.push((*partition, local.office(*partition)));
-        }
-        // All are asked now, and heard one after the other.
-        let asked: Vec<_> =
-            batches.into_iter().map(|(id, batch)| (id, send(local, id, batch))).collect();
-        let local = local.clone();
-        self.asked = Some(Box::pin(async move {
-            let mut answers = Vec::with_capacity(asked.len());
-            for (partition, outcome) in asked {
-                answers.push((partition, settled(local.clone(), outcome).await?));
+        for (partition, batch) in call.ask() {
+            self.offices.retain(|(known, _)| *known != partition);
+            self.offices.push((partition, local.office(partition)));
+            let (outcome, local) = (send(local, partition, batch), local.clone());
+            self.asked
+                .push(Box::pin(async move { Ok((partition, settled(local, outcome).await?)) }));
+            if call.has_several_keys() {
+                self.stall.get_or_insert_with(|| Box::pin(sleep(STALL)));
             }
-            Ok(answers)
-        }));
+        }
     }
 
     /// Whether the leader that was asked for a place still knows of the client.

@@ -227,7 +227,7 @@ impl Session {
             let Spread { work, finish, spec, said, resp3 } = spread;
             let spread = Finished { finish, spec, said, resp3 };
             let (told, ended) = oneshot::channel();
-            starts.push(Start { work, ended: told });
+            starts.push(Start { work, fails_fast: false, ended: told });
             self.begun.push(Begun { number, spread, at, ended });
         }
         self.local.counters.borrow_mut().transactions += starts.len() as u64;

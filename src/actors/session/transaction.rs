@@ -24,9 +24,14 @@ use tokio::time::Instant;
 impl Session {
     /// Has the Coordinator run a transaction.
     pub(super) async fn coordinate(&mut self, work: Work) -> io::Result<Ended> {
+        self.coordinate_as(work, false).await
+    }
+
+    /// Runs a transaction. If it `fails_fast`, it is refused after a short wait for a lock or a leader.
+    pub(super) async fn coordinate_as(&self, work: Work, fails_fast: bool) -> io::Result<Ended> {
         self.local.counters.borrow_mut().transactions += 1;
         let (told, ended) = oneshot::channel();
-        self.local.book.coordinator.do_send(Begin(vec![Start { work, ended: told }]));
+        self.local.book.coordinator.do_send(Begin(vec![Start { work, fails_fast, ended: told }]));
         ended.await.map_err(|_| stopping())
     }
 
