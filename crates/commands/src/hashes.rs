@@ -300,11 +300,14 @@ fn hrandfield(call: &mut Call<'_>) -> Answer {
         if with_values {
             reply.bulk(value);
         }
+        !reply.is_cut()
     };
     if count < 0 {
         for nth in 0..wanted {
-            if let Some((name, value)) = hash.pick(hasher, throw(nth)) {
-                answer(&name, &value);
+            if let Some((name, value)) = hash.pick(hasher, throw(nth))
+                && !answer(&name, &value)
+            {
+                break;
             }
         }
     } else if wanted > fields / 4 {

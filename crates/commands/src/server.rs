@@ -197,7 +197,18 @@ fn command_help(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -
     Then::Continue
 }
 
+/// The most names in one `COMMAND INFO` or `COMMAND DOCS`. Each adds kilobytes to the reply.
+const COMMAND_NAMES_MAX: usize = 1024;
+
+fn too_many_names(reply: &mut Reply<'_>) -> Then {
+    reply.error(&format!("ERR COMMAND takes at most {COMMAND_NAMES_MAX} command names"));
+    Then::Continue
+}
+
 fn command_info(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+    if argv.len() > 2 + COMMAND_NAMES_MAX {
+        return too_many_names(reply);
+    }
     if argv.len() == 2 {
         reply.array(spec::all().count());
         for spec in spec::all() {
@@ -226,6 +237,9 @@ fn named(name: &[u8]) -> Option<(&'static Spec, String)> {
 }
 
 fn command_docs(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+    if argv.len() > 2 + COMMAND_NAMES_MAX {
+        return too_many_names(reply);
+    }
     let specs: Vec<(&Spec, String)> = match argv.len() {
         2 => spec::all().map(|spec| (spec, spec.name.to_string())).collect(),
         _ => argv.from(2).filter_map(named).collect(),

@@ -250,6 +250,9 @@ fn srandmember(call: &mut Call<'_>) -> Answer {
             call.reply.array(wanted as usize);
             for nth in 0..wanted {
                 call.reply.bulk(set.pick(hasher, throw(nth)).as_deref().unwrap_or_default());
+                if call.reply.is_cut() {
+                    break;
+                }
             }
         }
         () if wanted >= members => {

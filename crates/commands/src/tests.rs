@@ -963,6 +963,24 @@ fn many_source_keys_do_not_multiply_the_work() {
     assert_eq!(ask(format!("xread streams {}{}", "stream ".repeat(17), "0 ".repeat(17))), refused);
 }
 
+/// Each of the first four commands would copy 1 MiB a million times.
+#[test]
+fn repeats_of_a_large_element_do_not_multiply_the_work() {
+    let mut cluster = Cluster::new(1);
+    let mut ask = |line: String| reply_of(&mut cluster, line.trim_end());
+    let (large, fields) = ("x".repeat(1 << 20), "f ".repeat(1_000_000));
+    ask(format!("hset hash f {large}"));
+    ask(format!("sadd set {large}"));
+    assert!(ask(format!("hexpire hash 1000 fields 1000000 {fields}")).starts_with("*1000000"));
+    assert!(ask(format!("hgetex hash ex 2000 fields 1000000 {fields}")).starts_with('-'));
+    assert!(ask("hrandfield hash -1000000 withvalues".into()).starts_with('-'));
+    assert!(ask("srandmember set -1000000".into()).starts_with('-'));
+    for name in ["info", "docs"] {
+        let reply = ask(format!("command {name} {}", "client ".repeat(1025)));
+        assert!(reply.contains("at most 1024"), "{name}");
+    }
+}
+
 #[test]
 fn patterns_and_prefixes_are_bounded() {
     let mut cluster = Cluster::new(1);

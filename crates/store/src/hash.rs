@@ -185,10 +185,14 @@ impl HashMut<'_> {
 
     /// Replaces the expiry of a field that is there.
     pub fn set_expiry(&mut self, field: &[u8], expires: Option<Millis>) {
-        let value = self.as_ref().get(field).map(|value| value.to_vec());
-        if let Some(value) = value {
-            self.put(field, &value, expires);
+        let Some((value, before)) = self.as_ref().look(field) else { return };
+        if before == expires {
+            // One command can name a field a million times, and each rewrite copies the value.
+            self.0.changed = true;
+            return;
         }
+        let value = value.to_vec();
+        self.put(field, &value, expires);
     }
 
     fn put(&mut self, field: &[u8], value: &[u8], expires: Option<Millis>) -> bool {
