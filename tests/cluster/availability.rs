@@ -75,6 +75,11 @@ fn backup_names_unavailable_partitions_and_can_skip_their_tables() {
         assert_eq!(client.say(&format!("SELECT {table}")), "OK");
         assert_eq!(client.say("DBSIZE"), keys, "table {table}");
     }
+    // The connection is at table 4, which the backup could not bring back.
+    assert_eq!(client.say("SET only here"), "OK");
+    let (code, _, err) = admin(&other, &["restore", dir, "--force"]);
+    assert!(code == Some(1) && err.contains("1 keys of table 4"), "{err}");
+    assert_eq!(client.say("DBSIZE"), "1");
 }
 
 #[test]

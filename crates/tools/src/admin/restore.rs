@@ -111,7 +111,7 @@ impl Verified<'_> {
         }
         let mut asker = Asker::new(cluster, patience);
         let piece_bytes = piece_bytes(&mut asker)?;
-        make_room(&mut asker, held)?;
+        make_room(&mut asker, held, &self.manifest.skipped_tables)?;
         if let Some(functions) = &self.manifest.functions {
             functions::restore(&mut asker, functions, piece_bytes)?;
         }
@@ -160,8 +160,19 @@ fn piece_bytes(asker: &mut Asker<'_>) -> Result<usize, String> {
 }
 
 /// Sees to it that the cluster holds what it may hold.
-fn make_room(asker: &mut Asker<'_>, held: Held) -> Result<(), String> {
-    let keys = keys_held(asker)?;
+fn make_room(asker: &mut Asker<'_>, held: Held, skipped: &[u8]) -> Result<(), String> {
+    if held == Held::Deleted {
+        for table in skipped {
+            let keys = keys_held(asker, [usize::from(*table)])?;
+            if keys > 0 {
+                return Err(format!(
+                    "--force would delete the {keys} keys of table {table}, which the backup omits: \
+                     nothing was changed; run FLUSHALL first if you want to delete them"
+                ));
+            }
+        }
+    }
+    let keys = keys_held(asker, 0..TABLES)?;
     match held {
         Held::Restored(1..) if keys == 0 => {
             Err("the cluster holds no keys: there is no restore to go on with".into())
@@ -177,9 +188,12 @@ fn make_room(asker: &mut Asker<'_>, held: Held) -> Result<(), String> {
     }
 }
 
-fn keys_held(asker: &mut Asker<'_>) -> Result<u64, String> {
+fn keys_held(
+    asker: &mut Asker<'_>,
+    tables: impl IntoIterator<Item = usize>,
+) -> Result<u64, String> {
     let mut held = 0;
-    for table in 0..TABLES {
+    for table in tables {
         // Together, for each connection begins at table 0.
         loop {
             let select = [b"SELECT".to_vec(), table.to_string().into_bytes()].to_vec();
