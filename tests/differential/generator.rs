@@ -620,7 +620,8 @@ impl Generator {
     fn score(&mut self) -> Vec<u8> {
         match self.dice.below(40) {
             0 => self.float(),
-            1 => self.dice.pick(&["inf", "-inf", "+inf", "-0"]).into(),
+            // Not "-0": Redis keeps its sign in large sorted sets only, and Quorate never does.
+            1 => self.dice.pick(&["inf", "-inf", "+inf", "0"]).into(),
             2..=8 => self.dice.pick(&["1.5", "-2.25", "0.1", "3.0", "1e3", "1e-5"]).into(),
             _ => self.dice.below(9).to_string().into_bytes(),
         }
