@@ -7,7 +7,7 @@
 //! Queues only decide who goes next. Every reply comes from one atomic [`Attempt`], so a stale or lost
 //! notification can cost fairness but never linearizability. For `BLPOP a b c 1`:
 //!
-//! | Standing on a, b, c | Action |
+//! | [`QueueStanding`] on a, b, c | Action |
 //! | --- | --- |
 //! | Told, any, any | Pop from `a`. |
 //! | Behind, any, any | Wait for the turn on `a`, or until the clients ahead have emptied it. |

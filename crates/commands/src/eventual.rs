@@ -657,7 +657,7 @@ fn v_collect(call: &mut Call<'_>) -> Answer {
 
 fn remove(call: &mut Call<'_>, copy: &mut EventualCopy, key: KeyRef<'_>) {
     copy.change((key.table, key.hash), call.tables.content(key), &[]);
-    // What has expired is removed by itself where it is met.
+    // Expired keys are removed on access.
     call.tables.put(key.table, key.hash, key.name, &[], Expires::Never);
     call.tables.remove(key.table, key.hash, key.name);
 }

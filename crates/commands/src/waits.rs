@@ -41,7 +41,7 @@ const fn doc(summary: &'static str) -> Doc {
 /// The code of the operation.
 const WAIT: OpCode = OpCode(379);
 
-/// The code of the guard, whose arguments are a key and a want.
+/// The code of the guard, whose arguments are a key and an encoded [`Wanted`].
 pub(super) const GUARD: OpCode = OpCode(378);
 
 /// The reply of a guard whose key is not empty. Clients never see it.

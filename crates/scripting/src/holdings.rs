@@ -53,7 +53,7 @@ pub(super) struct Holdings {
     emptied: [bool; TABLES],
     lacks: BTreeMap<PartitionId, Share>,
     latest: Millis,
-    /// By the monotonic clock: when the first and the last keys were shown, and when `latest` was.
+    /// The monotonic times of the first read, the last read and `latest`.
     first_heard: u64,
     last_heard: u64,
     latest_heard: u64,

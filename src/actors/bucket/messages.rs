@@ -72,11 +72,11 @@ pub enum Answer {
         /// The permission to execute the request.
         lease: ServingLease,
     },
-    /// To a task of this node that has split another node's request over several Buckets.
+    /// A reply channel to the local task that split a remote request over several Buckets.
     Split(oneshot::Sender<Outcome>, ServingLease),
 }
 
-/// The time until which another node surely waits for its request. The Peer extends it with each ping,
+/// The expiry of a remote request's serving lease. The Peer extends it with each ping,
 /// and closes the channel when the request is revoked.
 pub type ServingLease = watch::Receiver<Now>;
 

@@ -109,7 +109,7 @@ impl<M: Machine> Transactions<M> {
                 alone.push((client, work));
                 continue;
             }
-            // Members without a TTL are not to pay for the round of locks that a TTL needs.
+            // A TTL needs an extra lock round, so such a write is not grouped with others.
             let uses_clock = super::timestamp::uses_clock::<M>(&work);
             let kind = (self.strength(work.shares[0].0), self.replica_sets(&work), uses_clock);
             let members = open.entry(kind).or_default();
