@@ -386,7 +386,8 @@ mod tests {
     use super::*;
     use crate::admin::fake;
     use crate::admin::manifest::image_name;
-    use quorate_base::ids::Millis;
+    use quorate_base::ids::{Millis, NodeId, ReplicaId};
+    use quorate_store::eventual::record::Record;
     use quorate_store::tables::Access;
     use quorate_store::tables::{Expires, KeyHasher, Tables};
     use std::collections::BTreeMap;
@@ -403,6 +404,18 @@ mod tests {
     /// Longer than any machine is slow.
     const PATIENCE: Duration = Duration::from_secs(60);
 
+    fn write_image(dir: &Path, number: usize, mut tables: Tables) -> Image {
+        let token = tables.begin_backup(1).unwrap().token;
+        let mut bytes = Vec::new();
+        while let Some(piece @ [_, ..]) = tables.backup_piece(token, bytes.len() as u64) {
+            bytes.extend_from_slice(piece);
+        }
+        let file = image_name(number);
+        fs::write(dir.join(&file), bytes).unwrap();
+        let Found { bytes, keys, crc32 } = inspect(&dir.join(&file), &mut |_| ()).unwrap();
+        Image { file, bytes, keys, crc32 }
+    }
+
     /// A backup of three images, and what is in it.
     fn backup() -> (TempDir, Keys) {
         let folder = TempDir::new().unwrap();
@@ -418,16 +431,7 @@ mod tests {
                 tables.put(table, tables.hasher().hash(&key), &key, &value, expiry);
                 keys.insert((table.into(), key), (value, expires.map(|at| at.0)));
             }
-            let token = tables.begin_backup(1).unwrap().token;
-            let mut bytes = Vec::new();
-            while let Some(piece @ [_, ..]) = tables.backup_piece(token, bytes.len() as u64) {
-                bytes.extend_from_slice(piece);
-            }
-            let file = image_name(number);
-            fs::write(folder.path().join(&file), bytes).unwrap();
-            let Found { bytes, keys, crc32 } =
-                inspect(&folder.path().join(&file), &mut |_| ()).unwrap();
-            Image { file, bytes, keys, crc32 }
+            write_image(folder.path(), number, tables)
         };
         let manifest = Manifest::new("c", 1, (0..3).map(image).collect());
         manifest.write(folder.path()).unwrap();
@@ -501,6 +505,40 @@ mod tests {
 
     fn restore(dir: &Path, held: Held, mood: Mood, keys: &mut Keys) -> Result<(), String> {
         restore_within(PATIENCE, dir, held, mood, keys)
+    }
+
+    #[test]
+    fn replicas_in_a_backup_without_watermarks_are_merged() {
+        let (folder, mut record) = (TempDir::new().unwrap(), Record::default());
+        let writer = ReplicaId::new(NodeId(1), 1);
+        let image = |(number, value): (usize, &str)| {
+            let (seen, value) = (record.seen().clone(), Some((value.into(), None)));
+            record.replace(&seen, value, (writer, Millis(10 + number as u64)));
+            let mut tables = Tables::new(KeyHasher::new(1));
+            let content = record.to_bytes();
+            let value = quorate_store::value::Value::Encoded(Encoding::Siblings, &content);
+            let table = TableIndex::default();
+            assert!(tables.restore(&PagedItem { table, key: b"k", value, expires: None, used: 0 }));
+            write_image(folder.path(), number, tables)
+        };
+        let images = ["stale", "current"].into_iter().enumerate().map(image).collect();
+        Manifest::new("c", 1, images).write(folder.path()).unwrap();
+        let mut merged = Vec::new();
+        let mut answer = |_, words: &[Vec<u8>]| {
+            let reply = match words[0].to_ascii_uppercase().as_slice() {
+                b"DBSIZE" => ":0\r\n",
+                b"CONFIG" => "*0\r\n",
+                name => {
+                    merged.extend((name == b"V.MERGE").then(|| words[2].clone()));
+                    "+OK\r\n"
+                }
+            };
+            Some(reply.into())
+        };
+        let restored = fake::cluster(&mut answer, |cluster| {
+            verify(folder.path())?.put_back(cluster, Held::Refused, PATIENCE)
+        });
+        assert_eq!((restored, merged), (Ok(()), vec![record.to_bytes()]));
     }
 
     #[test]
