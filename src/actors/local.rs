@@ -241,7 +241,7 @@ impl Local {
     }
 
     /// The destination of a partition's operations, as it was when it was last looked up.
-    #[inline]
+    #[inline(always)]
     pub fn route(&self, partition: PartitionId) -> u16 {
         self.routes.borrow().of[partition.index()]
     }

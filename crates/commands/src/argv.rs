@@ -39,7 +39,7 @@ impl<'a> Argv<'a> {
     }
 
     /// The word at `index`, the command's name at 0; empty past the last one.
-    #[inline]
+    #[inline(always)]
     pub fn get(&self, index: usize) -> &'a [u8] {
         match self.spans.get(index) {
             Some(span) => &self.bytes[span.start as usize..span.end as usize],

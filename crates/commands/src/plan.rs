@@ -93,7 +93,7 @@ pub fn route_one(spec: &Spec, argv: Argv<'_>, place: &Placing<'_>) -> Option<OpH
 }
 
 impl Placing<'_> {
-    #[inline]
+    #[inline(always)]
     pub(super) fn head(&self, data: &Data, key: &[u8]) -> OpHead {
         OpHead {
             code: data.code,
