@@ -204,7 +204,10 @@ impl Process {
         self.status_bytes("VmRSS:")
     }
 
-    /// The most memory that the process has had in use, in bytes.
+    /// Returns the process's peak resident memory, in bytes.
+    ///
+    /// A later reading can be slightly lower. Linux reports the maximum of the current size and a
+    /// stored peak, and it updates the stored peak from approximate per-CPU counters.
     pub fn peak_memory(&self) -> u64 {
         self.status_bytes("VmHWM:")
     }

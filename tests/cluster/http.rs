@@ -400,7 +400,7 @@ fn a_value_that_is_too_long_takes_no_memory() {
     let taken = (0..1000).take_while(|_| stream.write_all(&chunk).is_ok()).count();
     assert!(taken < 100, "{taken} MiB were taken");
 
-    let grown = cluster.process(1).peak_memory() - before;
+    let grown = cluster.process(1).peak_memory().saturating_sub(before);
     assert!(grown < 16 << 20, "{grown} bytes");
     assert_eq!(api.get(path).body.len(), 1 << 20, "the old value is still there");
 }

@@ -573,7 +573,7 @@ fn what_an_exec_answers_is_bounded() {
     });
     assert_eq!(client.say("EXISTS counter"), "0");
     for (id, before) in ids.zip(before) {
-        let grown = cluster.process(id).peak_memory() - before;
+        let grown = cluster.process(id).peak_memory().saturating_sub(before);
         assert!(grown < GROWTH_MAX, "node {id} has grown by {grown} bytes");
     }
     let few: Vec<String> = keys.iter().map(|key| format!("GET {key}")).collect();
