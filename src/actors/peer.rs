@@ -33,7 +33,7 @@ use quorate_batch::Batch;
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::link::{self, DialFailure, Link, LinkEffect, StreamId, Word};
 use quorate_txn::protocol::ToPartition;
-use quorate_wire::{BusyStamp, Packet, Relayed};
+use quorate_wire::{Packet, Relayed};
 use requests::fail;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -82,8 +82,6 @@ pub struct Peer {
     next_stream: StreamId,
     /// The end of the serving lease, for the other node's requests that wait on this node.
     lease: watch::Sender<Now>,
-    /// The other node's last accepted report that it is busy. Pings return it.
-    busy_seen: Option<BusyStamp>,
     /// Asked over the link that stands.
     pending: BTreeMap<u64, (Batch, Answer)>,
     /// Asked over links that are lost: the node may still execute it.
@@ -181,7 +179,6 @@ impl Peer {
             streams: SmallVec::new(),
             next_stream: 0,
             lease: watch::Sender::default(),
-            busy_seen: None,
             pending: BTreeMap::new(),
             adrift: Vec::new(),
             dispatch: Dispatch::default(),
@@ -281,12 +278,12 @@ impl Peer {
                 let packet = match word {
                     Word::Claim(nonce) => Packet::Claim(nonce),
                     Word::Yours(nonce, yours) => Packet::Yours(nonce, yours),
-                    Word::Ping { number, seen, abandoned } => {
-                        Packet::Ping { number, seen, abandoned, busy: self.busy_seen }
+                    Word::Ping { number, seen, abandoned, busy } => {
+                        Packet::Ping { number, seen, abandoned, busy }
                     }
                     Word::Pong(number) => Packet::Pong(number),
                     // Only the control thread reports that this node is busy.
-                    Word::Busy => return,
+                    Word::Busy(_) => return,
                     Word::Keepalive => Packet::Keepalive,
                 };
                 self.queue_on(stream, &packet, ctx);
@@ -299,7 +296,6 @@ impl Peer {
                 self.streams.retain(|one| one.id != stream);
             }
             LinkEffect::Up(hello) => {
-                self.busy_seen = None;
                 self.renew_lease();
                 for stream in &mut self.streams {
                     let of_link = [self.link.dialled_stream(), self.link.accepted_stream()];

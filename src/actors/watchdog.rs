@@ -9,17 +9,20 @@ use crate::actors::log::Stop;
 use crate::metrics::LogCounts;
 use actix_rt::ArbiterHandle;
 use quorate_base::ids::Now;
+use quorate_cluster::link::BusyStamp;
 use quorate_cluster::watchdog::{BusyCause, ThreadSample, Watchdog};
 use quorate_sys::clock::ThreadClock;
-use quorate_wire::BusyStamp;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// A stall is logged when it has lasted this long, in ms.
 const STALL_LOGGED_MS: u64 = 5_000;
+
+/// The shortest interval between two warnings about a slow disk.
+const SLOW_DISK_LOGGED: Duration = Duration::from_secs(60);
 
 /// A thread that is sampled.
 struct Monitored {
@@ -68,7 +71,7 @@ impl Monitored {
 }
 
 /// Samples the worker threads and the log's thread until the process exits. Signals `busy` once per
-/// period while the node is busy, and calls `stop` if a worker stays blocked.
+/// period while the node is busy, and calls `stop` if a worker or the log stays blocked.
 pub async fn run(
     book: Arc<Book>,
     workers: Vec<ArbiterHandle>,
@@ -83,6 +86,7 @@ pub async fn run(
     let mut workers: Vec<Monitored> = workers.into_iter().map(Monitored::new).collect();
     let mut log = Monitored::new(log);
     let mut samples = Vec::new();
+    let mut warned_at: Option<Instant> = None;
     loop {
         sleep(Duration::from_millis(period_ms)).await;
         samples.clear();
@@ -108,9 +112,18 @@ pub async fn run(
                  swapping or a hung file system, then restart the node"
             ));
         }
-        if watchdog.watches_log() {
-            log.send_probe();
+        let stalled_ms = log.stalled_ms;
+        if watchdog.is_disk_dead() {
+            return stop(&format!(
+                "the write-ahead log has waited for the disk for {stalled_ms} ms: check the disk, \
+                 then restart the node"
+            ));
         }
+        if watchdog.is_disk_slow() && warned_at.is_none_or(|at| at.elapsed() >= SLOW_DISK_LOGGED) {
+            warned_at = Some(Instant::now());
+            log::warn!(target: "node", "the write-ahead log has waited for the disk for {stalled_ms} ms: use a faster disk, or raise replication.election_timeout");
+        }
+        log.send_probe();
         if cause.is_some() {
             let now = clock();
             busy.send_replace(BusyStamp { wall: now.wall.0, mono: now.mono });

@@ -42,9 +42,11 @@
 //!
 //! A node that works on one long command answers no ping. Its [watchdog](crate::watchdog) sends
 //! [`Word::Busy`] on the control connection instead, and this node waits, as clients of Redis do.
+//! Between two commands it both pings and answers pings. If it only pings, it is not receiving, and its
+//! busy reports stop counting.
 //!
 //! How long another node has been silent is counted while this process runs: a gap between two ticks
-//! counts for two ticks at most. After a gap of [`STOPPED_MS`] this process was itself stopped, or its
+//! counts for one ping interval at most. After a gap of [`STOPPED_MS`] this process was itself stopped, or its
 //! machine was, and no ping has left it meanwhile. So the other node has a fresh interval before it is
 //! suspected, or lost. It has one of these in each silence: a process that is stopped again and again
 //! must not wait for a dead node for ever.
@@ -61,7 +63,8 @@
 mod complaints;
 
 use crate::barrier::Hello;
-use quorate_base::ids::{Incarnation, LastSeen, NodeId};
+use quorate_base::ids::{Incarnation, LastSeen, NodeId, Now};
+use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
 pub use complaints::Complaints;
@@ -101,8 +104,28 @@ pub(crate) const HELD_MS: u64 = 4_000;
 /// Pongs remembered until the other node says which of them came.
 const PONGS_MAX: usize = 64;
 
+/// A warning is logged when the other node has been busy for this long, in ms.
+const BUSY_LOGGED_MS: u64 = 5_000;
+
 /// Names a stream of this node.
 pub type StreamId = u64;
+
+/// The clocks of a node when it reported that it was busy. Only that node interprets them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BusyStamp {
+    /// Unix time in ms.
+    pub wall: u64,
+    /// Monotonic time in ms.
+    pub mono: u64,
+}
+
+impl BusyStamp {
+    /// Returns the stamp's age in ms by the clock that has advanced more, so that a suspension counts.
+    /// Returns `None` for a stamp from the future, which this process cannot have sent.
+    pub fn age_ms(self, now: Now) -> Option<u64> {
+        Some(now.mono.checked_sub(self.mono)?.max(now.wall.0.saturating_sub(self.wall)))
+    }
+}
 
 /// What two nodes say about their link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,11 +142,13 @@ pub enum Word {
         seen: u64,
         /// The id of the last request that the sender may have abandoned, or 0.
         abandoned: u64,
+        /// The stamp of the last busy report that restarted the sender's timeout.
+        busy: Option<BusyStamp>,
     },
     /// The answer to the ping of this number.
     Pong(u64),
     /// Long work keeps me from answering. Said again and again as long as it does.
-    Busy,
+    Busy(BusyStamp),
     /// Traffic for the data connection, sent with each ping.
     Keepalive,
 }
@@ -268,7 +293,13 @@ pub struct Link {
     pings_without_data: u64,
     /// When a pong came last, in ms that this process has run.
     ponged_ms: u64,
-    /// The same of the link that was lost last, until what was asked over lost links is final.
+    /// The number of pings received since the last pong, while a ping of this node was unanswered.
+    pings_without_pong: u64,
+    /// The stamp of the last busy report that restarted the timeout.
+    busy_seen: Option<BusyStamp>,
+    /// The time of the first busy report since the last pong, in ms that this process has run.
+    busy_since_ms: Option<u64>,
+    /// The value of `ponged_ms` for the last lost link, until the requests on lost links are final.
     adrift_since_ms: Option<u64>,
     /// The other node was given a fresh interval since the last pong, for this process was stopped.
     spared: bool,
@@ -312,6 +343,9 @@ impl Link {
             data_heard_ms: 0,
             pings_without_data: 0,
             ponged_ms: 0,
+            pings_without_pong: 0,
+            busy_seen: None,
+            busy_since_ms: None,
             adrift_since_ms: None,
             spared: false,
             pings: 0,
@@ -646,11 +680,12 @@ impl Link {
                     self.disprove(nonce, now_ms, effects);
                 }
             }
-            Word::Ping { number, seen, abandoned } => {
+            Word::Ping { number, seen, abandoned, .. } => {
                 if !self.up {
                     return false;
                 }
                 self.pings_without_data += 1;
+                self.pings_without_pong += u64::from(self.seen < self.pings);
                 if abandoned > self.revoked {
                     self.revoked = abandoned;
                     effects.push(LinkEffect::Revoke);
@@ -672,26 +707,35 @@ impl Link {
                 }
                 self.seen = self.seen.max(number);
                 self.ponged_ms = self.ran(now_ms);
-                self.spared = false;
+                (self.spared, self.pings_without_pong, self.busy_since_ms) = (false, 0, None);
                 if std::mem::take(&mut self.suspected) {
                     // The next ping renews the lease, which must not cover any earlier request.
                     self.abandoned = self.requests;
                     effects.push(LinkEffect::Trust);
                 }
             }
-            Word::Busy => {
-                if !self.up {
-                    return false;
-                }
-                // One that is suspected has been given up: only a pong makes that good.
-                if !self.suspected {
-                    self.ponged_ms = self.ran(now_ms);
-                    effects.push(LinkEffect::Busy);
-                }
-            }
+            Word::Busy(_) if !self.up => return false,
+            Word::Busy(stamp) => self.on_busy(stamp, now_ms, effects),
             Word::Keepalive => return self.up,
         }
         true
+    }
+
+    /// Restarts the timeout for a busy node, unless it is suspected or does not receive pings.
+    fn on_busy(&mut self, stamp: BusyStamp, now_ms: u64, effects: &mut Vec<LinkEffect>) {
+        if self.suspected || self.pings_without_pong >= PINGS {
+            return;
+        }
+        let ran_ms = self.ran(now_ms);
+        let logged_at_ms = *self.busy_since_ms.get_or_insert(ran_ms) + BUSY_LOGGED_MS;
+        if self.ponged_ms < logged_at_ms && logged_at_ms <= ran_ms {
+            effects.push(LinkEffect::Complain(format!(
+                "node {} has been running one command for {BUSY_LOGGED_MS} ms: its clients wait",
+                self.other
+            )));
+        }
+        (self.ponged_ms, self.busy_seen) = (ran_ms, Some(stamp));
+        effects.push(LinkEffect::Busy);
     }
 
     /// The node does not know of an introduction with this nonce.
@@ -751,6 +795,7 @@ impl Link {
         let ran_ms = self.ran(now_ms);
         (self.control_heard_ms, self.data_heard_ms, self.pings_without_data) = (ran_ms, ran_ms, 0);
         (self.ponged_ms, self.spared) = (ran_ms, false);
+        (self.pings_without_pong, self.busy_seen, self.busy_since_ms) = (0, None, None);
         (self.abandoned, self.revoked) = (0, 0);
         (self.pinged_ms, self.pings, self.seen) = (now_ms, 0, 0);
         self.pongs.clear();
@@ -804,10 +849,11 @@ impl Link {
         Some(format!("{subject}silent for {SILENCE_MS} ms"))
     }
 
-    /// How long this process has run: what it was stopped for does not count.
+    /// Returns how long this process has run, in ms. A gap between two ticks counts for one ping interval
+    /// at most, so a node is suspected only after it has missed several pings.
     fn ran(&self, now_ms: u64) -> u64 {
         let since_tick = self.ticked_ms.map_or(0, |ticked_ms| now_ms.saturating_sub(ticked_ms));
-        self.ran_ms + since_tick.min(2 * TICK_MS)
+        self.ran_ms + since_tick.min((self.suspect_ms / PINGS).max(2 * TICK_MS))
     }
 
     /// A stream has ended, or is to end because of what came on it. `in_order` if the other side
@@ -902,8 +948,8 @@ impl Link {
         if now_ms.saturating_sub(self.pinged_ms) >= self.suspect_ms / PINGS {
             self.pinged_ms = now_ms;
             self.pings += 1;
-            let ping =
-                Word::Ping { number: self.pings, seen: self.seen, abandoned: self.abandoned };
+            let Link { pings: number, seen, abandoned, busy_seen: busy, .. } = *self;
+            let ping = Word::Ping { number, seen, abandoned, busy };
             effects.extend(self.control_stream().map(|stream| LinkEffect::Say(stream, ping)));
             effects
                 .extend(self.data_stream().map(|stream| LinkEffect::Say(stream, Word::Keepalive)));

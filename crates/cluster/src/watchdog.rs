@@ -15,6 +15,9 @@
 //! A node with a hung worker is not reported as busy, so the usual timeouts cause a failover. Its other
 //! workers may still answer pings, and peers would then wait for their requests forever. The node
 //! therefore exits if the worker stays blocked.
+//!
+//! It also exits if the log stays blocked, as CockroachDB does after a disk stall. A leader that has no
+//! possible successor can neither commit nor reject its pending writes, so they would get no reply.
 
 /// Samples per election timeout. A stall is reported within two periods.
 const SAMPLES: u64 = 8;
@@ -25,6 +28,9 @@ const PERIOD_MS_MAX: u64 = 100;
 
 /// The node exits when a worker has been hung for this long, in ms.
 const HUNG_MS_MAX: u64 = 10_000;
+
+/// The node exits when the log has been blocked for this long, in ms, beyond the time for large writes.
+const DISK_HUNG_MS_MAX: u64 = 20_000;
 
 /// The throughput that a working disk is assumed to have: 8 MiB/s.
 const DISK_BYTES_PER_MS: u64 = (8 << 20) / 1_000;
@@ -60,12 +66,15 @@ pub struct Watchdog {
     blocked_ms: Vec<u64>,
     /// How much longer the log may wait for the disk, in ms.
     disk_allowance_ms: u64,
+    /// How long the log has been blocked without interruption and without an allowance, in ms.
+    disk_blocked_ms: u64,
 }
 
 impl Watchdog {
     /// Creates the watchdog of a node with this number of worker threads.
     pub fn new(workers: usize, election_ms: u64) -> Watchdog {
-        Watchdog { election_ms, blocked_ms: vec![0; workers], disk_allowance_ms: 0 }
+        let blocked_ms = vec![0; workers];
+        Watchdog { election_ms, blocked_ms, disk_allowance_ms: 0, disk_blocked_ms: 0 }
     }
 
     /// Returns the interval at which [`Watchdog::sample`] must be called, in ms.
@@ -78,9 +87,14 @@ impl Watchdog {
         self.disk_allowance_ms = self.disk_allowance_ms.max(bytes / DISK_BYTES_PER_MS);
     }
 
-    /// Returns whether the log needs to be sampled: only after a large write.
-    pub fn watches_log(&self) -> bool {
-        self.disk_allowance_ms > 0
+    /// Returns whether the log has been blocked for an election timeout. Such a disk deposes leaders.
+    pub fn is_disk_slow(&self) -> bool {
+        self.disk_blocked_ms >= self.election_ms
+    }
+
+    /// Returns whether the log has been hung for 20 s. The node must then exit.
+    pub fn is_disk_dead(&self) -> bool {
+        self.disk_blocked_ms >= self.election_ms + DISK_HUNG_MS_MAX
     }
 
     /// Returns the number of a worker that has been hung for 10 s. The node must then exit.
@@ -98,10 +112,12 @@ impl Watchdog {
         if log != ThreadSample::Running {
             self.disk_allowance_ms = self.disk_allowance_ms.saturating_sub(period_ms);
         }
+        let is_overdue = log == ThreadSample::Blocked && self.disk_allowance_ms == 0;
+        self.disk_blocked_ms = if is_overdue { self.disk_blocked_ms + period_ms } else { 0 };
         if self.blocked_ms.iter().any(|blocked_ms| *blocked_ms >= self.election_ms) {
             return None;
         }
-        if log != ThreadSample::Responsive && self.watches_log() {
+        if log != ThreadSample::Responsive && self.disk_allowance_ms > 0 {
             return Some(BusyCause::Disk);
         }
         workers.iter().any(|one| *one != ThreadSample::Responsive).then_some(BusyCause::Worker)
@@ -162,6 +178,22 @@ mod tests {
         let mut watchdog = Watchdog::new(2, 600);
         watchdog.large_write(8 << 20);
         (0..14).for_each(|_| assert_eq!(watchdog.sample(&[Responsive; 2], Responsive), None));
-        assert!(!watchdog.watches_log());
+    }
+
+    #[test]
+    fn the_disk_is_dead_after_20_s_beyond_the_allowance() {
+        let mut watchdog = Watchdog::new(1, 600);
+        let block_for = |watchdog: &mut Watchdog, ms: u64| {
+            for _ in 0..ms / watchdog.period_ms() {
+                watchdog.sample(&[Responsive], Blocked);
+            }
+            (watchdog.is_disk_slow(), watchdog.is_disk_dead())
+        };
+        assert_eq!(block_for(&mut watchdog, 20_000), (true, false));
+        watchdog.sample(&[Responsive], Responsive);
+        watchdog.large_write(80 << 20);
+        assert_eq!(block_for(&mut watchdog, 10_000), (false, false));
+        assert_eq!(block_for(&mut watchdog, 20_000), (true, false));
+        assert_eq!(block_for(&mut watchdog, 1_000), (true, true));
     }
 }

@@ -10,6 +10,7 @@ use quorate_base::ids::Term;
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::barrier::Hello;
+use quorate_cluster::link::BusyStamp;
 use quorate_cluster::topology::Placement;
 use quorate_pubsub::Posted;
 use quorate_pubsub::announcements::Announcement;
@@ -122,15 +123,6 @@ pub enum Packet {
     Users(Box<UsersNews>),
     /// Traffic for the data connection, sent with each ping.
     Keepalive,
-}
-
-/// The clocks of a node when it reported that it was busy. Only that node interprets them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BusyStamp {
-    /// Unix time in ms.
-    pub wall: u64,
-    /// Monotonic time in ms.
-    pub mono: u64,
 }
 
 /// The data from which a receiver decides whether a prepare's coordinator still waits for the vote.

@@ -9,9 +9,9 @@ use super::{Closed, Peer};
 use crate::net::frame;
 use actix::Addr;
 use actix_rt::ArbiterHandle;
-use quorate_cluster::link::StreamId;
+use quorate_cluster::link::{BusyStamp, StreamId};
 use quorate_transport::stream::{DetachedStream, Stream, Writer};
-use quorate_wire::{BusyStamp, Packet};
+use quorate_wire::Packet;
 use std::io;
 use tokio::sync::{mpsc, oneshot, watch};
 

@@ -155,22 +155,16 @@ impl Peer {
             Packet::Claim(nonce) => self.hear(stream, Word::Claim(nonce), ctx),
             Packet::Yours(nonce, yours) => self.hear(stream, Word::Yours(nonce, yours), ctx),
             Packet::Ping { number, seen, abandoned, busy } => {
-                self.hear(stream, Word::Ping { number, seen, abandoned }, ctx);
+                self.hear(stream, Word::Ping { number, seen, abandoned, busy }, ctx);
                 let now = (self.clock)();
-                if let Some(sent) = busy.filter(|sent| sent.mono <= now.mono) {
-                    let age_ms = (now.mono - sent.mono).max(now.wall.0.saturating_sub(sent.wall));
+                if let Some(age_ms) = busy.and_then(|sent| sent.age_ms(now)) {
                     self.link.confirm_busy(self.elapsed.at(now).saturating_sub(age_ms));
                 }
                 self.renew_lease();
             }
             Packet::Keepalive => self.hear(stream, Word::Keepalive, ctx),
             Packet::Pong(number) => self.hear(stream, Word::Pong(number), ctx),
-            Packet::Busy(stamp) => {
-                if !self.link.is_suspected() {
-                    self.busy_seen = Some(stamp);
-                }
-                self.hear(stream, Word::Busy, ctx);
-            }
+            Packet::Busy(stamp) => self.hear(stream, Word::Busy(stamp), ctx),
             Packet::Hello(_) => self.close(stream, "it introduced itself twice", ctx),
             Packet::Refused => self.close(stream, "it refuses this node", ctx),
         }

@@ -51,7 +51,7 @@ fn word(word: Word) -> String {
         Word::Yours(nonce, false) => format!("nonce {nonce} is not mine"),
         Word::Ping { number, seen, .. } => format!("ping {number}, the last pong was {seen}"),
         Word::Pong(number) => format!("pong {number}"),
-        Word::Busy => "busy".to_owned(),
+        Word::Busy(_) => "busy".to_owned(),
         Word::Keepalive => "keepalive".to_owned(),
     }
 }
@@ -271,7 +271,7 @@ impl goldenscript::Runner for Script {
             }
             "ping" => {
                 let (seen, abandoned) = (args.key("seen", 0)?, args.key("abandoned", 0)?);
-                let word = |number| Word::Ping { number, seen, abandoned };
+                let word = |number| Word::Ping { number, seen, abandoned, busy: None };
                 self.hear(&mut args, word, &mut told, &mut effects)?;
             }
             // busy MS: says so every 100 ms for so long, and answers no ping.
@@ -280,7 +280,8 @@ impl goldenscript::Runner for Script {
                 let mut waited = 0;
                 while self.now < until {
                     self.link.heard(ACCEPTED.0, self.now);
-                    self.link.hear(ACCEPTED.0, Word::Busy, self.now, &mut effects);
+                    let busy = Word::Busy(BusyStamp::default());
+                    self.link.hear(ACCEPTED.0, busy, self.now, &mut effects);
                     let before = effects.len();
                     effects.retain(|effect| *effect != LinkEffect::Busy);
                     waited += before - effects.len();
