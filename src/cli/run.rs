@@ -5,13 +5,20 @@ use super::{descriptors, failpoint, supervisor};
 use crate::actors::node::{Arbiters, Birth, Node, Protection, start};
 use crate::metrics::Usage;
 use actix_rt::{Arbiter, System};
+use futures::future::join_all;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{Millis, NodeId};
 use quorate_config::Config;
 use quorate_sys::clock::{clocks, wall_clock};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+/// The time limit of an orderly shutdown. The process then exits as in a crash, which loses no
+/// acknowledged write. The limit is below Kubernetes' default grace period of 30 s.
+const STOP_MAX: Duration = Duration::from_secs(15);
 
 /// What this process takes of the machine; none where there is no Linux to tell it.
 fn usage() -> Option<Usage> {
@@ -199,8 +206,11 @@ async fn stop(running: Vec<Running>, others_go_on: bool) {
         let _ = stop.send(others_go_on);
         waiting.push(stopped);
     }
-    for stopped in waiting {
-        let _ = stopped.await;
+    if timeout(STOP_MAX, join_all(waiting)).await.is_err() {
+        give_up(&format!(
+            "a long command or a hung disk has delayed the shutdown for {} s",
+            STOP_MAX.as_secs()
+        ));
     }
 }
 

@@ -1,7 +1,8 @@
 /* Makes a node's threads slow on request. It is loaded before libc (LD_PRELOAD).
  *
  * A thread that receives "ECHO spin" computes for two seconds, and one that receives "ECHO hang"
- * blocks forever. After a write of 16 MiB or more to a file, the thread's next sync takes 1.5 s. */
+ * blocks forever. "ECHO loop" computes forever, and "ECHO disk" makes all later syncs block forever.
+ * After a write of 16 MiB or more to a file, the thread's next sync takes 1.5 s. */
 #define _GNU_SOURCE
 #include <string.h>
 #include <sys/socket.h>
@@ -10,6 +11,7 @@
 #include <unistd.h>
 
 static __thread int has_written_much;
+static volatile int disk_hangs;
 
 static long now_ms(void) {
     struct timespec now;
@@ -23,6 +25,9 @@ ssize_t recv(int socket, void *bytes, size_t room, int flags) {
         for (long end = now_ms() + 2000; now_ms() < end;) continue;
     if (length >= 9 && !memcmp(bytes, "ECHO hang", 9))
         for (;;) pause();
+    if (length >= 9 && !memcmp(bytes, "ECHO loop", 9))
+        for (;;) now_ms();
+    if (length >= 9 && !memcmp(bytes, "ECHO disk", 9)) disk_hangs = 1;
     return length;
 }
 
@@ -32,6 +37,7 @@ ssize_t pwrite64(int file, const void *bytes, size_t length, off64_t offset) {
 }
 
 int fdatasync(int file) {
+    while (disk_hangs) pause();
     if (has_written_much) usleep(1500 * 1000);
     has_written_much = 0;
     return syscall(SYS_fdatasync, file);

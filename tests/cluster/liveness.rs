@@ -111,3 +111,29 @@ fn a_node_exits_when_one_worker_stays_blocked() {
     assert!(!status.success());
     cluster.wait_log(2, &["worker thread", "has been blocked"]);
 }
+
+#[test]
+fn a_write_on_a_hung_disk_gets_a_reply_even_without_a_successor() {
+    let mut cluster = start();
+    let key = cluster.key_led_by(2, "disk");
+    cluster.kill(3);
+    let [mut stream, _] = connect_to_each_worker(&cluster, 2);
+    stream.write_all(b"ECHO disk\r\n").unwrap();
+    expect(&mut stream, "$4\r\ndisk\r\n");
+    let mut client = dial(cluster.ports(1).client);
+    client.write_all(format!("SET {key} x\r\n").as_bytes()).unwrap();
+    cluster.wait_log(2, &["has waited for the disk", "election_timeout"]);
+    eventually("node 2 exits", 3 * PATIENCE, || cluster.process(2).ended());
+    expect(&mut client, "-UNKNOWN");
+}
+
+#[test]
+fn sigterm_stops_a_node_that_runs_an_endless_command() {
+    let mut cluster = start();
+    let [mut stream, _] = connect_to_each_worker(&cluster, 2);
+    stream.write_all(b"ECHO loop\r\n").unwrap();
+    cluster.wait_log(2, &["it is running a long command"]);
+    cluster.process(2).signal("TERM");
+    eventually("node 2 exits", 3 * PATIENCE, || cluster.process(2).ended());
+    cluster.wait_log(2, &["has delayed the shutdown"]);
+}
