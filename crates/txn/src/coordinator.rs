@@ -137,6 +137,8 @@ pub struct Transactions<M> {
     bundling: Bundling,
     wait_ms: u64,
     patience: Patience,
+    /// The clock of waits for a leader. Unlike `patience`, it keeps running while a node is busy.
+    failover_clock: Patience,
     counts: TxnCounts,
     machine: PhantomData<M>,
 }
@@ -190,8 +192,10 @@ struct Txn {
     /// Its outcome depends on its timestamp even if none of its keys expires between the grants.
     uses_clock: bool,
     round: Round,
-    /// It is refused after [`FAIL_FAST_MS`] of waiting for locks or a leader.
-    fails_fast: bool,
+    /// The limit of each wait for locks or a leader, in ms.
+    wait_ms: u64,
+    /// The time on the failover clock at which the current wait first lacked a leader.
+    leaderless_since: Option<u64>,
     failures: u32,
     /// What this attempt's participants have answered, and what is gathered of their keys.
     answers: AnswerBytes,
@@ -302,6 +306,7 @@ impl<M: Machine> Transactions<M> {
             direct_voters_max: DIRECT_VOTERS_MAX,
             wait_ms,
             patience: Patience::default(),
+            failover_clock: Patience::default(),
             counts: TxnCounts::default(),
             machine: PhantomData,
         }
@@ -358,13 +363,10 @@ impl<M: Machine> Transactions<M> {
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
-        let until = self.patience.look(now.mono) + FAIL_FAST_MS;
+        let waited = self.patience.look(now.mono);
         let Some(txn) = self.admit(client, work, now, effects) else { return };
-        match txn.work.mode {
-            // Each step of a script starts a new wait.
-            Mode::Interactive { .. } => txn.fails_fast = true,
-            _ => txn.until = txn.until.min(until),
-        }
+        txn.wait_ms = txn.wait_ms.min(FAIL_FAST_MS);
+        txn.until = waited + txn.wait_ms;
         let sequence = txn.id.sequence;
         self.attempt(sequence, now, effects);
     }
@@ -393,7 +395,7 @@ impl<M: Machine> Transactions<M> {
         let age = Age { time: self.clock, node: self.node, tie: sequence };
         let waited = self.patience.look(now.mono);
         let until = waited.saturating_add(self.wait_ms);
-        let phase = Phase::Pausing { until: waited, lacking: primary };
+        let phase = Phase::Pausing { until: 0, lacking: primary };
         let (answers, gathered) = (AnswerBytes::default(), Effort::default());
         let txn = Txn {
             id,
@@ -405,7 +407,8 @@ impl<M: Machine> Transactions<M> {
             work,
             members: Vec::new(),
             primary,
-            fails_fast: false,
+            wait_ms: self.wait_ms,
+            leaderless_since: None,
             failures: 0,
             answers,
             gathered,
@@ -417,9 +420,10 @@ impl<M: Machine> Transactions<M> {
     }
 
     fn pause(&mut self, sequence: u64, lacking: PartitionId, now: Now) {
-        let waited = self.patience.look(now.mono);
+        let since = self.failover_clock.look(now.mono);
         if let Some(txn) = self.active.get_mut(&sequence) {
-            txn.phase = Phase::Pausing { until: waited + PAUSE_MS, lacking };
+            txn.leaderless_since.get_or_insert(since);
+            txn.phase = Phase::Pausing { until: now.mono + PAUSE_MS, lacking };
         }
     }
 
@@ -486,18 +490,18 @@ impl<M: Machine> Transactions<M> {
     /// long.
     pub fn tick(&mut self, now: Now, effects: &mut Vec<TxnEffect>) {
         let waited = self.patience.look(now.mono);
+        let failover_ms = self.failover_clock.look(now.mono);
         self.bundling.tick();
         let sequences: Vec<u64> = self.active.keys().copied().collect();
         for sequence in sequences {
             let Some(txn) = self.active.get_mut(&sequence) else { continue };
             if txn.is_shown() {
                 // It waits for no other one. Its client has a limit of its own.
-                txn.until = waited.saturating_add(self.wait_ms);
+                txn.until = waited.saturating_add(txn.wait_ms);
             }
             let (id, primary, is_bundle) = (txn.id, txn.primary, txn.is_bundle());
-            // The current wait began `wait_ms` before `until`.
-            let is_stalled =
-                txn.fails_fast && txn.until.saturating_sub(self.wait_ms) + FAIL_FAST_MS <= waited;
+            let is_failover_late =
+                txn.leaderless_since.is_some_and(|since| failover_ms - since >= txn.wait_ms);
             match &mut txn.phase {
                 Phase::Pausing { .. } if is_bundle => self.dissolve(sequence, now, effects),
                 Phase::Deciding { since, .. } if *since + DECIDE_MAX_MS <= waited => {
@@ -516,17 +520,14 @@ impl<M: Machine> Transactions<M> {
                     }
                     self.tend_ballot(id, waited, effects);
                 }
-                Phase::Pausing { lacking, .. } if is_stalled || txn.until <= waited => {
+                Phase::Pausing { lacking, .. } if is_failover_late || txn.until <= waited => {
                     let refusal = Refusal::NoLeader(*lacking);
                     self.refuse(sequence, refusal, effects);
                 }
-                Phase::Pausing { until, .. } if *until <= waited => {
+                Phase::Pausing { until, .. } if *until <= now.mono => {
                     self.attempt(sequence, now, effects);
                 }
                 Phase::Pausing { .. } => {}
-                Phase::Locking { .. } if is_stalled => {
-                    self.refuse(sequence, Refusal::Locked, effects);
-                }
                 Phase::Locking { .. } if is_bundle && txn.begun + bundles::SLOW_MS <= now.mono => {
                     self.bundling.is_held_up = true;
                     self.fail(id, now, effects);

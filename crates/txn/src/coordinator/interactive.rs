@@ -81,9 +81,11 @@ fn is_whole(share: &Share) -> bool {
 impl<M: Machine> Transactions<M> {
     /// Goes on with an interactive transaction. A step of an attempt that is over is ignored.
     pub fn step(&mut self, id: TxnId, step: NextStep, now: Now, effects: &mut Vec<TxnEffect>) {
-        let until = self.patience.look(now.mono).saturating_add(self.wait_ms);
+        let (waited, commit_wait_ms) = (self.patience.look(now.mono), self.wait_ms);
         let Some(txn) = self.current(id).filter(|txn| txn.is_shown()) else { return };
-        txn.until = until;
+        // Each step starts a new wait. A commit never fails fast, because it waits for disks.
+        let wait_ms = if let NextStep::Commit(_) = step { commit_wait_ms } else { txn.wait_ms };
+        (txn.until, txn.leaderless_since) = (waited.saturating_add(wait_ms), None);
         match step {
             NextStep::Extend(more) => self.extend(id, more, now, effects),
             NextStep::Refresh => {

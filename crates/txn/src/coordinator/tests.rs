@@ -413,3 +413,20 @@ fn fail_fast_transaction_waits_only_briefly_for_locks_and_leaders() {
     assert_eq!(replies_at(250), refused);
     assert!(replies_at(500).is_empty());
 }
+
+#[test]
+fn a_busy_node_does_not_prolong_the_wait_for_a_missing_leader() {
+    let homes = Topology::of_leaders([NodeId(1), NodeId(2)]).view();
+    let mut transactions: Transactions<Lists> =
+        Transactions::new(NodeId(1), Incarnation(1), homes, KeyHasher::new(0), 5000);
+    transactions.keep(PartitionId(1), Strength { copies: 3, survives: Survives::Power });
+    let (work, mut effects) = (work(Mode::Write, &[PartitionId(0), PartitionId(1)]), Vec::new());
+    transactions.begin(ClientId(1), work, Now::default(), &mut effects);
+    let refused_at = (0..60_000).step_by(100).find(|ms| {
+        let now = Now { wall: Millis(*ms), mono: *ms };
+        transactions.node_busy(now);
+        transactions.tick(now, &mut effects);
+        effects.iter().map(tell).any(|line| line == "client 1 Refused(NoLeader(PartitionId(1)))")
+    });
+    assert_eq!(refused_at, Some(5000));
+}
