@@ -82,7 +82,7 @@ pub enum RepairRequest {
 impl<M: Machine> Bucket<M> {
     /// Starts the rounds that are due, and returns the next requests of all rounds.
     pub fn repair_requests(&mut self, now: Now) -> Vec<(RepairId, RepairRequest)> {
-        let longest = if self.is_short_of_memory() { ROUND_MS } else { BUSY_ROUND_MS };
+        let is_short = self.is_short_of_memory();
         let mut requests = Vec::new();
         for (from, others) in &self.copies.others {
             let Some(Some(partition)) = self.partitions.get(from.index()) else { continue };
@@ -90,6 +90,12 @@ impl<M: Machine> Bucket<M> {
             let Some(copy) = tables.eventual().filter(|_| partition.is_led_here()) else {
                 continue;
             };
+            // The other copies keep the tombstones of this copy's writes until its next round, and they
+            // may be short of memory when this node is not.
+            let collected_at = self.copies.collectors.get(from).and_then(|one| one.collected_at);
+            let deletes = collected_at.is_some_and(|at| now.mono < at + BUSY_ROUND_MS);
+            let is_urgent = is_short || deletes && self.room < usize::MAX;
+            let longest = if is_urgent { ROUND_MS } else { BUSY_ROUND_MS };
             for to in others {
                 let between = (*from, *to);
                 let owed = self.copies.owed.entry(between).or_default();

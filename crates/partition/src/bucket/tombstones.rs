@@ -46,6 +46,8 @@ pub(super) struct TombstoneCollector {
     unknown: BTreeSet<ReplicaId>,
     /// The latest expiry of a merged value that waits for rounds from the other copies.
     pub(super) awaited: Millis,
+    /// The monotonic time at which the copy last removed a tombstone.
+    pub(super) collected_at: Option<u64>,
 }
 
 impl TombstoneCollector {
@@ -163,6 +165,9 @@ impl<M: Machine> Bucket<M> {
             if collected.len() - before < SWEEP_MORE || partition.has_swept_deleted() {
                 break;
             }
+        }
+        if !collected.is_empty() {
+            collector.collected_at = Some(now.mono);
         }
         let is_idle = summary.is_none() && collected.is_empty() && freed.is_empty();
         let records = vec![Arc::new(freed)];
