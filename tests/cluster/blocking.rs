@@ -318,6 +318,26 @@ fn clients_stuck_on_an_earlier_key_neither_fail_nor_hold_up_a_later_key() {
 }
 
 #[test]
+fn moves_to_an_unavailable_key_neither_fail_nor_hold_up_their_source() {
+    let cluster = Cluster::start_with("limits: { script_time: 600s }\n");
+    cluster.connect(1).say("CONFIG SET lua-time-limit 50");
+    let (source, destination) = (cluster.key_on(2, "source"), cluster.key_on(1, "destination"));
+    let line = format!("BLMOVE {source} {destination} LEFT LEFT 0");
+    let stuck: Vec<_> = (0..60).map(|_| begin(&cluster, 3, &line)).collect();
+    let free = begin(&cluster, 3, &format!("BLPOP {source} 0"));
+    let _holder = hold(&cluster, 1, &destination);
+    let mut client = cluster.connect(1);
+    client.say(&format!("RPUSH {source} 1 2"));
+    assert_eq!(took(&free), popped(&source, 1));
+    assert_eq!(client.say("FUNCTION KILL"), "OK");
+    let reply = eventually("a move completes", PATIENCE, || {
+        stuck.iter().find_map(|one| one.try_recv().ok())
+    });
+    assert_eq!(reply, "\"2\"");
+    assert_eq!(client.say(&format!("LRANGE {destination} 0 -1")), "[\"2\"]");
+}
+
+#[test]
 fn a_client_that_leaves_while_an_earlier_key_is_locked_pops_nothing() {
     let cluster = Cluster::start_with("limits: { script_time: 600s, lock_wait: 60s }\n");
     cluster.connect(1).say("CONFIG SET lua-time-limit 0");

@@ -21,7 +21,8 @@
 //! in a chain of waiting clients leads back in time.
 //!
 //! If a key's leader does not answer, the client cannot use a turn on a later key. It then leaves the
-//! later queues, so that it delays no other client, and rejoins them in order.
+//! later queues, so that it delays no other client, and rejoins them in order. Likewise, a move whose
+//! destination is unavailable leaves the queue of its source until a read of the destination succeeds.
 //!
 //! This module has no clock or socket: the Session reports timeouts.
 
@@ -31,7 +32,7 @@ use super::plan::{PieceLayout, Placing, Plan, all_or_nothing, plan};
 use super::spec::Spec;
 use super::waits::{GUARD, KeyStatus, NOT_EMPTY, QueueStep, Wanted, push, read_want, received};
 use quorate_base::ids::{NodeId, PartitionId};
-use quorate_batch::{Batch, OpCode, OpHead, Part, Replies};
+use quorate_batch::{Batch, OpHead, Part, Replies};
 use quorate_store::waiters::Waiter;
 use quorate_txn::protocol::{Mode, Work};
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,6 +44,9 @@ pub(crate) const AWAITED_KEYS_MAX: usize = 1 << 15;
 /// The number of keys whose queues are joined one partition at a time, at one round trip each. The
 /// remaining queues are joined together. A deadlock among those ends when a leader revokes an unused turn.
 const ORDERED_KEYS_MAX: usize = 64;
+
+/// The position of the destination key in `BLMOVE` and `BRPOPLPUSH`.
+const DESTINATION_WORD: usize = 2;
 
 /// A command whose client waits.
 #[derive(Debug)]
@@ -60,6 +64,10 @@ pub struct BlockedCall {
     was_empty: bool,
     /// Whether a request to join a queue was slow or failed, and some queue is still to be joined.
     is_stalled: bool,
+    /// The destination key of a move, if another partition holds it.
+    destination: Option<OpHead>,
+    /// Whether the client stays out of the queue until the destination is available.
+    awaits_destination: bool,
     deadline: CallDeadline,
     /// The latest attempt.
     attempt: Attempt,
@@ -96,11 +104,14 @@ enum Attempt {
     AllKeys,
     /// Return nil if all keys are empty.
     ConfirmEmpty,
+    /// Read the destination of a move, to find out whether it is available. This produces only errors.
+    Probe,
 }
 
 /// One of its keys.
 #[derive(Debug)]
 struct AwaitedKey {
+    /// The head of its guard operation.
     head: OpHead,
     /// Which word of the command it is.
     word: usize,
@@ -176,12 +187,16 @@ impl BlockedCall {
             // It collects the turns of all non-empty streams, so all clients need the same order.
             keys.sort_by_key(|(word, _)| argv.get(*word));
         }
-        let awaited = |(word, want): (usize, Wanted)| {
+        let head_of = |word: usize| {
             let key = argv.get(word);
             let (partition, hash) = (place.partition_of(key), place.hasher.hash(key));
-            let head =
-                OpHead { code: OpCode(0), partition, table: place.table, resp3: false, hash };
-            let (place, standing) = (0, QueueStanding::Away);
+            OpHead { code: GUARD, partition, table: place.table, resp3: false, hash }
+        };
+        let destination = matches!(spec.name, "blmove" | "brpoplpush")
+            .then(|| head_of(DESTINATION_WORD))
+            .filter(|destination| destination.partition != head_of(1).partition);
+        let awaited = |(word, want): (usize, Wanted)| {
+            let (head, place, standing) = (head_of(word), 0, QueueStanding::Away);
             AwaitedKey { head, word, want: want.bytes(), place, standing, is_queued: false }
         };
         let keys = keys.into_iter().map(awaited).collect();
@@ -198,6 +213,8 @@ impl BlockedCall {
             has_slept: false,
             was_empty: false,
             is_stalled: false,
+            destination,
+            awaits_destination: false,
             deadline: CallDeadline::Pending,
             attempt: Attempt::AllKeys,
         };
@@ -247,6 +264,21 @@ impl BlockedCall {
         self.is_stalled = self.kind == BlockingKind::Pop;
     }
 
+    /// Returns the partition of a move's destination, if it differs from that of the source.
+    pub fn destination(&self) -> Option<PartitionId> {
+        self.destination.map(|head| head.partition)
+    }
+
+    /// Makes a move give up its turn, and stay out of the queue until its destination is available.
+    pub fn await_destination(&mut self) {
+        self.awaits_destination = self.destination.is_some();
+    }
+
+    /// Returns whether the next attempt only probes the destination.
+    pub fn awaits_destination(&self) -> bool {
+        self.awaits_destination
+    }
+
     /// Returns the requests to leave the queues that a stalled client would only hold up.
     pub fn release(&mut self) -> Vec<(PartitionId, Batch)> {
         self.is_stalled = self.is_stalled && self.keys.iter().any(AwaitedKey::is_unknown);
@@ -257,6 +289,9 @@ impl BlockedCall {
 
     /// Returns the number of leading keys whose queues the client may be in.
     fn usable_keys(&self) -> usize {
+        if self.awaits_destination {
+            return 0;
+        }
         let stalled_at = self.is_stalled.then(|| self.keys.iter().position(AwaitedKey::is_unknown));
         stalled_at.flatten().map_or(self.keys.len(), |index| index + 1)
     }
@@ -408,9 +443,18 @@ impl BlockedCall {
         };
         match attempt {
             Some(Attempt::ConfirmEmpty) => attempt,
-            _ if self.deadline == CallDeadline::Overdue => Some(Attempt::AllKeys),
+            _ if self.deadline == CallDeadline::Overdue => Some(self.overdue_attempt()),
+            _ if self.awaits_destination => Some(Attempt::Probe),
             _ => attempt,
         }
+    }
+
+    /// Returns the attempt that skips the queues. If the first non-empty key is known, the attempt does
+    /// not depend on later keys, which may be unavailable.
+    fn overdue_attempt(&self) -> Attempt {
+        let first = self.keys.iter().position(|key| key.standing != QueueStanding::Empty);
+        let first = first.filter(|index| !self.keys[*index].is_unknown());
+        first.filter(|_| self.kind == BlockingKind::Pop).map_or(Attempt::AllKeys, Attempt::Key)
     }
 
     /// Returns the next attempt. Pass its reply to [`BlockedCall::popped`].
@@ -423,6 +467,14 @@ impl BlockedCall {
             Attempt::AllKeys => (0, self.resolved_argv()),
             Attempt::ConfirmEmpty => {
                 let (work, layout) = all_or_nothing(&self.guards(self.keys.len()), Mode::Read);
+                return Pop::Spread(work, layout);
+            }
+            Attempt::Probe => {
+                let (mut read, key) = (Batch::new(), self.argv.argv().get(DESTINATION_WORD));
+                if let Some(head) = self.destination {
+                    read.push(head, [key, &Wanted::List.bytes()]);
+                }
+                let (work, layout) = all_or_nothing(&read, Mode::Read);
                 return Pop::Spread(work, layout);
             }
         };
@@ -467,7 +519,7 @@ impl BlockedCall {
         let mut guards = Batch::new();
         for key in &self.keys[..count] {
             let args = [self.argv.argv().get(key.word), &key.want[..]];
-            guards.push(OpHead { code: GUARD, ..key.head }, args);
+            guards.push(key.head, args);
         }
         guards
     }
@@ -515,10 +567,13 @@ impl BlockedCall {
             key.is_queued &= left != Some(key.head.partition);
             key.standing = QueueStanding::Away;
         }
+        self.awaits_destination = self.destination.is_some() && is_failure(reply);
         let saw_all_keys = self.keys.len() == 1 || !matches!(self.attempt, Attempt::Key(_));
         match reply {
             b"" | NOT_EMPTY => false,
-            _ if is_nil(reply) => self.is_expired() && saw_all_keys,
+            _ if is_nil(reply) => {
+                self.is_expired() && saw_all_keys && self.attempt != Attempt::Probe
+            }
             // The command was not executed. `CLUSTERDOWN` has already waited for a failover.
             _ if reply.starts_with(b"-CLUSTERDOWN ") => self.is_expired(),
             _ if reply.starts_with(b"-TRYAGAIN ") => self.deadline == CallDeadline::Overdue,

@@ -4,7 +4,7 @@ use super::Local;
 use quorate_base::ids::{NodeId, PartitionId, Term};
 use quorate_store::waiters::Waiter;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::task::{Context, Poll, Waker};
 
 /// Wakes the Session of a client that waits.
@@ -49,6 +49,8 @@ pub(super) struct Offices {
     links: RefCell<BTreeMap<NodeId, u64>>,
     /// The topology's epoch when it was last looked at.
     epoch: Cell<u64>,
+    /// The partitions for which the last blocking move, or the last probe, has to be retried.
+    failed_destinations: RefCell<BTreeSet<PartitionId>>,
 }
 
 impl Offices {
@@ -115,6 +117,21 @@ impl Local {
         let (leader, term) = (self.book.leader(partition), self.book.topology.term(partition));
         let link = self.offices.links.borrow().get(&leader).copied().unwrap_or(0);
         Office { leader, term, link }
+    }
+
+    /// Records whether a blocking move to a partition, or a probe of that partition, has to be retried.
+    pub fn record_move(&self, destination: PartitionId, has_failed: bool) {
+        let mut failed = self.offices.failed_destinations.borrow_mut();
+        if has_failed {
+            failed.insert(destination);
+        } else {
+            failed.remove(&destination);
+        }
+    }
+
+    /// Returns the last result that [`Local::record_move`] recorded for a partition.
+    pub fn has_move_failed(&self, destination: PartitionId) -> bool {
+        self.offices.failed_destinations.borrow().contains(&destination)
     }
 
     /// A leader tells a client that its turn has come.

@@ -25,6 +25,9 @@ use tokio_util::io::poll_read_buf;
 /// How long a client that no leader takes waits before they are asked again.
 const PAUSE: Duration = Duration::from_millis(50);
 
+/// The pause between two reads of a move's unavailable destination.
+const PROBE_PAUSE: Duration = Duration::from_millis(250);
+
 /// So many turns in which a client finds nothing are followed by a pause: others are faster.
 const MISSES_MAX: u32 = 8;
 
@@ -126,7 +129,8 @@ impl Session {
             if call.is_timed_out() {
                 return Ok(self.nothing());
             }
-            if call.is_due() && !wait.is_held {
+            let is_probe_early = call.awaits_destination() && wait.pause.is_some();
+            if call.is_due() && !wait.is_held && !is_probe_early {
                 match self.take_turn(call, &mut wait).await? {
                     Some(reply) => return Ok(reply),
                     None => continue,
@@ -191,10 +195,24 @@ impl Session {
             self.leave_queues(call);
             return Ok(None);
         }
+        let destination = call.destination();
+        if destination.is_some_and(|id| self.local.has_move_failed(id))
+            && !call.awaits_destination()
+            && !call.is_expired()
+        {
+            // If each client found this out during its turn, a long queue would stand still.
+            call.await_destination();
+            wait.pause = Some(Box::pin(sleep(Duration::ZERO)));
+            return Ok(None);
+        }
         let begun = Instant::now();
         let (reply, left) = self.run_once(call).await?;
         self.note_last(begun);
-        if call.popped(&reply, left) {
+        let is_over = call.popped(&reply, left);
+        if let Some(partition) = destination {
+            self.local.record_move(partition, !is_over && call.awaits_destination());
+        }
+        if is_over {
             return Ok(Some(if is_nil(&reply) { self.nothing() } else { reply }));
         }
         if is_failure(&reply) {
@@ -202,7 +220,8 @@ impl Session {
         }
         wait.misses += 1;
         if wait.misses >= MISSES_MAX || is_failure(&reply) {
-            (wait.misses, wait.pause) = (0, Some(Box::pin(sleep(PAUSE))));
+            let pause = if call.awaits_destination() { PROBE_PAUSE } else { PAUSE };
+            (wait.misses, wait.pause) = (0, Some(Box::pin(sleep(pause))));
         }
         Ok(None)
     }
