@@ -3,7 +3,8 @@
 //! A write is acknowledged only after it meets its table's guarantee. Both commands therefore reply
 //! at once, with the weakest guarantee among the tables that the connection wrote to.
 //!
-//! A script counts as a write to the table that was selected when it was called.
+//! A script counts as a write to the table that was selected when it was called, and to every other
+//! table that its transaction changed.
 
 use super::argv::Argv;
 use super::facts::{Facts, WriteGuarantee};

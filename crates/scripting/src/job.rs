@@ -7,7 +7,7 @@ use super::call::{CallList, ScriptCall};
 use super::convoys::{HABIT_KEYS_MAX, Habit};
 use super::holdings::{HeldSource, Holdings, KeyFetch, OnLack};
 use super::{Evaluator, Surroundings, Unfinished, too_much};
-use quorate_base::ids::{PartitionId, TxnId};
+use quorate_base::ids::{PartitionId, TableSet, TxnId};
 use quorate_batch::machine::{AnswerBytes, Effort};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, Replies};
@@ -67,6 +67,8 @@ struct DoneCalls {
     answered: AnswerBytes,
     writes: BTreeMap<PartitionId, Batch>,
     written: usize,
+    /// The tables that calls wrote to, other than the table in which each was called.
+    other_tables: TableSet,
     grown: Effort,
     replay: ReplayTime,
     habits: Vec<Habit>,
@@ -242,6 +244,9 @@ impl Job {
         let (done, effects) = (&mut self.done, evaluator.workspace.effects());
         for effect in effects.iter() {
             done.writes.entry(effect.head.partition).or_default().push_op(&effect);
+            if effect.head.table != op.head.table {
+                done.other_tables.insert(effect.head.table);
+            }
         }
         done.written += effects.written_bytes();
         evaluator.workspace.record_ttls(&mut done.ttls);
@@ -290,8 +295,18 @@ impl Job {
         JobNeeds::Commit(std::mem::take(&mut self.done.writes))
     }
 
-    /// The answers of the calls, once they are committed, and the keys that they did not declare.
-    pub fn finish(self) -> (Replies, Vec<Habit>) {
-        (self.done.answers, self.done.habits)
+    /// Returns the results of the committed calls, and the keys that they used but did not declare.
+    pub fn finish(self) -> (CallResults, Vec<Habit>) {
+        let DoneCalls { answers, other_tables, habits, .. } = self.done;
+        (CallResults { answers, other_tables }, habits)
     }
+}
+
+/// The results of calls that have committed.
+#[derive(Debug, Default)]
+pub struct CallResults {
+    /// One answer for each call.
+    pub answers: Replies,
+    /// The tables that the transaction wrote to after a `SELECT`, `MOVE` or `COPY`. `WAIT` counts them.
+    pub other_tables: TableSet,
 }

@@ -2,7 +2,6 @@
 
 use super::{Local, Setup};
 use quorate_base::ids::TableIndex;
-use quorate_batch::Replies;
 use quorate_commands::argv::Argv;
 use quorate_commands::client::Client;
 use quorate_commands::node_query::NodeQuery;
@@ -13,6 +12,7 @@ use quorate_commands::spec::{Run, Spec};
 use quorate_pubsub::CHANNEL_BYTES_MAX;
 use quorate_scripting::cache::CatalogCache;
 use quorate_scripting::convoys::{Convoys, Habits};
+use quorate_scripting::job::CallResults;
 use quorate_scripting::{Evaluator, Surroundings};
 use quorate_txn::protocol::Ended;
 use std::cell::{Cell, RefCell};
@@ -29,7 +29,7 @@ const LOOKS_MIN: u32 = 16;
 const TURN_MAX: Duration = Duration::from_millis(50);
 
 /// The answers to calls that ran under locks, or how their transaction has failed.
-pub type Arrival = Result<Replies, Ended>;
+pub type Arrival = Result<CallResults, Ended>;
 
 /// An arbiter's Lua, and what it knows of scripts.
 #[derive(Debug)]

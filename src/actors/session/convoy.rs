@@ -11,7 +11,7 @@ use quorate_batch::refusal::Refusal;
 use quorate_commands::reply::Reply;
 use quorate_scripting::call::CallList;
 use quorate_scripting::convoys::{CallGroup, ConvoyId, Departure, GroupSplit, Passenger, split};
-use quorate_scripting::job::{Job, JobManner, JobNeeds};
+use quorate_scripting::job::{CallResults, Job, JobManner, JobNeeds};
 use quorate_txn::coordinator::{NextStep, Showing};
 use quorate_txn::protocol::{Ended, Share, Watched};
 use std::collections::BTreeMap;
@@ -80,9 +80,10 @@ async fn serve(local: &Local, group: CallGroup<oneshot::Sender<Arrival>>) {
     for Passenger { calls, client, .. } in answered {
         // A client that has gone needs no answer.
         let _ = client.send(arrival.as_ref().map_err(Ended::clone).map(|all| {
-            let mut own = Replies::default();
-            next.by_ref().take(calls.ops().len()).for_each(|index| own.push(all.get(index)));
-            own
+            let mut answers = Replies::default();
+            let own = next.by_ref().take(calls.ops().len());
+            own.for_each(|index| answers.push(all.answers.get(index)));
+            CallResults { answers, other_tables: all.other_tables }
         }));
     }
     join_all(retried.into_iter().map(|group| Box::pin(serve(local, group)))).await;
@@ -123,9 +124,9 @@ pub(super) async fn run(
             spent_by_all: Duration::ZERO,
         };
         let Err(ended) = carrier.carry(shares).await else {
-            let (answers, learned) = carrier.job.finish();
+            let (results, learned) = carrier.job.finish();
             learned.into_iter().for_each(|habit| habits.borrow_mut().learn(habit));
-            return Ok(answers);
+            return Ok(results);
         };
         // The obstacle may have been a key that no call needs.
         let was_hasty = manner.may_guess && (is_habitual || carrier.job.has_guessed());

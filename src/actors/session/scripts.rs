@@ -22,6 +22,7 @@ use quorate_commands::transaction::Queue;
 use quorate_pubsub::TopicKind;
 use quorate_scripting::call::{CallAnswer, CallList, Notice};
 use quorate_scripting::convoys::{CONVOY_CALLS_MAX, declares_key_in};
+use quorate_scripting::job::CallResults;
 use quorate_scripting::route::{Site, Whereabouts, next_group};
 use quorate_txn::protocol::Ended;
 use std::future::poll_fn;
@@ -274,7 +275,7 @@ impl Session {
                 None => convoy::join(&self.local, list).await,
             };
             let answers = match arrival {
-                Ok(answers) => answers,
+                Ok(results) => self.record_writes(results),
                 Err(Ended::Refused(_)) if together > 1 => {
                     together = 1;
                     continue;
@@ -295,6 +296,12 @@ impl Session {
             next += together;
         }
         Ok(())
+    }
+
+    /// Records the written tables for `WAIT`, and returns the answers.
+    fn record_writes(&mut self, results: CallResults) -> Replies {
+        results.other_tables.iter().for_each(|table| self.state.client.written.insert(table));
+        results.answers
     }
 
     /// Gives the next call its answer.
@@ -405,7 +412,8 @@ impl Session {
         let mut reply = Reply::new(&mut out, self.state.client.resp3);
         match arrival {
             Err(ended) => conclude_exec(ended, &mut reply, |_, _| {}),
-            Ok(answers) => {
+            Ok(results) => {
+                let answers = self.record_writes(results);
                 self.tell_notices(&answers).await;
                 reply.array(steps.len());
                 for step in steps {
