@@ -463,6 +463,7 @@ impl<'a> Call<'a> {
     /// for commands that have to read a value again for each occurrence.
     fn limit_repeats(&self, indices: std::ops::Range<usize>) -> Answer {
         if indices.len() > KEY_REPEATS_MAX
+            && !self.tables.replays_legacy_entry()
             && self.distinct_keys(indices).iter().any(|(_, count)| *count > KEY_REPEATS_MAX)
         {
             return Err(format!(

@@ -312,7 +312,8 @@ fn looked_up<'a>(
 ) -> Result<Option<Cow<'a, [u8]>>, CommandError> {
     let found = found(call, pattern, element);
     // Building a long key name counts too: it is repeated for every element and pattern.
-    let name = if pattern == b"#" { 0 } else { pattern.len() + element.len() };
+    let is_free = pattern == b"#" || call.tables.replays_legacy_entry();
+    let name = if is_free { 0 } else { pattern.len() + element.len() };
     let bytes = size_of::<Vec<u8>>()
         + found.as_ref().map_or(0, |found| found.len())
         + name.saturating_sub(FREE_NAME_BYTES);

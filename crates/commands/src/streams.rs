@@ -315,11 +315,11 @@ pub fn with_block_size(argv: Argv<'_>, size: BlockSize) -> Option<ArgvBuf> {
 pub(super) const NAME_BYTES_MAX: usize = 1024;
 
 /// Returns the name of a group or consumer that may be created, or an error if the name is too long.
-fn checked_name(name: &[u8]) -> Result<&[u8], &'static str> {
-    match name.len() {
-        ..=NAME_BYTES_MAX => Ok(name),
-        _ => Err("ERR the name of a consumer group or consumer is limited to 1024 bytes"),
+fn checked_name<'a>(call: &Call<'_>, name: &'a [u8]) -> Result<&'a [u8], &'static str> {
+    if name.len() > NAME_BYTES_MAX && !call.tables.replays_legacy_entry() {
+        return Err("ERR the name of a consumer group or consumer is limited to 1024 bytes");
     }
+    Ok(name)
 }
 
 fn add_options(args: Args<'_>, adds: bool) -> Result<AddOptions, &'static str> {

@@ -32,7 +32,10 @@ use quorate_txn::protocol::{Claim, Participants, Prepare, Prepared, Verdict};
 use quorate_txn::share::{self, PreparedShare, TXN_BYTES, put_txn, read_txn};
 
 /// The format of an entry, its first byte.
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
+/// The previous version. It has the same layout, but its commands ran without some limits: see
+/// [`quorate_store::tables::Tables::replays_legacy_entry`].
+const LEGACY_VERSION: u8 = 3;
 /// In the first byte: the entry counts only once it is synced ([`must_sync`]).
 const SYNCED: u8 = 1 << 7;
 /// Bytes before the first section.
@@ -99,6 +102,11 @@ pub struct EntryWriter {
 /// it holds a step of a transaction that changes tables which do.
 pub fn must_sync(entry: &[u8]) -> bool {
     entry.first().is_some_and(|version| version & SYNCED != 0)
+}
+
+/// Returns whether the previous version of the program wrote this entry.
+pub(crate) fn is_legacy(entry: &[u8]) -> bool {
+    entry.first().is_some_and(|version| version & !SYNCED == LEGACY_VERSION)
 }
 
 /// Bytes of each buffer that a writer keeps for its next entry.
@@ -295,7 +303,7 @@ impl<'a> Entry<'a> {
             return Err(Damaged::new(0, "an entry cut short"));
         };
         let version = version & !SYNCED;
-        if version != VERSION {
+        if version != VERSION && version != LEGACY_VERSION {
             return Err(Damaged::new(0, format!("entry version {version}, not {VERSION}")));
         }
         Ok(Entry { entry, at: PREFIX_BYTES, stamp: Millis(u64::from_le_bytes(*stamp)) })

@@ -397,8 +397,19 @@ impl<M: Machine> Replica<M> {
         leads: bool,
         answers: &mut AppliedAnswers,
     ) -> Result<(), Damaged> {
+        self.tables.set_replays_legacy_entry(crate::record::is_legacy(entry));
+        let result = self.apply_sections(Entry::read(entry)?, leads, answers);
+        self.tables.set_replays_legacy_entry(false);
+        result
+    }
+
+    fn apply_sections(
+        &mut self,
+        mut entry: Entry<'_>,
+        leads: bool,
+        answers: &mut AppliedAnswers,
+    ) -> Result<(), Damaged> {
         answers.clear();
-        let mut entry = Entry::read(entry)?;
         let stamp = entry.stamp();
         loop {
             let at = entry.at();

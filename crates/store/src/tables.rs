@@ -164,6 +164,7 @@ pub struct Tables {
     /// A digest that is being made, and the latest.
     verification: Option<Verification>,
     verified: Option<Verified>,
+    replays_legacy_entry: bool,
 }
 
 /// A table that is cleared with no more items is freed at once.
@@ -204,9 +205,23 @@ impl Tables {
             news: None,
             eventual: None,
             thrown: 0,
+            replays_legacy_entry: false,
             verification: None,
             verified: None,
         }
+    }
+
+    /// Returns whether the running command comes from a log entry of the previous version.
+    ///
+    /// Such a command may have been acknowledged, so a limit that was added later must not reject it.
+    pub fn replays_legacy_entry(&self) -> bool {
+        self.replays_legacy_entry
+    }
+
+    /// Sets the result of [`Tables::replays_legacy_entry`].
+    #[inline]
+    pub fn set_replays_legacy_entry(&mut self, is_legacy: bool) {
+        self.replays_legacy_entry = is_legacy;
     }
 
     /// Some of the tables are a copy of eventual ones.

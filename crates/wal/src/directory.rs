@@ -94,9 +94,9 @@ struct Record {
 }
 
 /// What is written.
-const FORMAT: &str = "5";
-/// It lacks only direct votes and floors, so it is read, and becomes [`FORMAT`] when the node starts.
-const UPGRADED: &str = "4";
+const FORMAT: &str = "6";
+/// The older formats that are readable. Such a directory becomes [`FORMAT`] when the node starts.
+const UPGRADED: [&str; 2] = ["4", "5"];
 /// These are not read: values or transactions were encoded otherwise.
 const EARLIER: [&str; 3] = ["1", "2", "3"];
 const IDENTITY: &str = "identity";
@@ -536,7 +536,7 @@ fn read<D: Disk>(disk: &D, dir: &Path) -> Result<Record> {
             dir.display()
         )));
     }
-    if format != FORMAT && format != UPGRADED {
+    if format != FORMAT && !UPGRADED.contains(&format) {
         let problem = format!("{} is of format {format}, which is not known", path.display());
         return Err(Error::Directory(problem));
     }

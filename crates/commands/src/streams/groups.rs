@@ -74,7 +74,7 @@ fn at_most_added(read: Option<u64>, log: &EntryLog) -> Option<u64> {
 pub(super) fn create(call: &mut Call<'_>) -> Answer {
     let (makes, read) = options(call, true)?;
     let (args, key) = (call.args, key_of(call));
-    checked_name(args.get(2))?;
+    checked_name(call, args.get(2))?;
     call.tables.edit_stream(key, |stream| {
         if stream.get().is_none() && !makes {
             return Err(NO_KEY.into());
@@ -138,7 +138,7 @@ pub(super) fn destroy(call: &mut Call<'_>) -> Answer {
 }
 
 pub(super) fn create_consumer(call: &mut Call<'_>) -> Answer {
-    let (name, now) = (checked_name(call.args.get(3))?, call.now);
+    let (name, now) = (checked_name(call, call.args.get(3))?, call.now);
     let (_, new) = edit(call, |group| group.add_consumer(name, now))?;
     call.reply.int(i64::from(new));
     Ok(())
@@ -230,7 +230,7 @@ pub(super) fn xclaim(call: &mut Call<'_>) -> Answer {
     if call.tables.stream(key)?.and_then(|stream| stream.group(name)).is_none() {
         return Err(unknown_key_or_group(key.name, name));
     }
-    checked_name(args.get(2))?;
+    checked_name(call, args.get(2))?;
     let min_idle = min_idle(args.get(3), "ERR Invalid min-idle-time argument for XCLAIM")?;
     // What is no id is an option.
     let ids: Vec<EntryId> = args.iter().skip(4).map_while(|id| parse_id(id, 0).ok()).collect();
@@ -320,7 +320,7 @@ pub(super) fn xautoclaim(call: &mut Call<'_>) -> Answer {
     let (args, key, now) = (call.args, call.key(), call.now);
     let name = args.get(1);
     let min_idle = min_idle(args.get(3), "ERR Invalid min-idle-time argument for XAUTOCLAIM")?;
-    checked_name(args.get(2))?;
+    checked_name(call, args.get(2))?;
     let start = parse_start(args.get(4))?;
     let mut options = ClaimOptions { min_idle, just_id: false, time: now, count: None };
     let mut most = 100;

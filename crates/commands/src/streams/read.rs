@@ -118,7 +118,7 @@ impl<'a> StreamsAsked<'a> {
                         return Err("ERR The GROUP option is only supported by XREADGROUP. You \
                                     called XREAD instead.");
                     }
-                    asked.group = Some((words.word(at + 1), checked_name(words.word(at + 2))?));
+                    asked.group = Some((words.word(at + 1), words.word(at + 2)));
                     3
                 }
                 () if is(b"noack") => {
@@ -236,6 +236,7 @@ pub(super) fn xreadgroup(call: &mut Call<'_>) -> Answer {
     check_timeout(call.now, &asked)?;
     call.limit_repeats(asked.first..asked.first + asked.keys)?;
     let Some((group, consumer)) = asked.group else { return Err(SYNTAX.into()) };
+    checked_name(call, consumer)?;
     let mut streams = Vec::with_capacity(asked.keys);
     for key in keys(call, &asked) {
         let word = call.args.get(asked.first + asked.keys + streams.len());

@@ -492,3 +492,31 @@ fn an_unknown_operation_of_a_peer_is_seen_before_it_is_logged() {
         }
     }
 }
+
+#[test]
+fn newer_limits_do_not_reject_commands_in_legacy_entries() {
+    let name = "n".repeat(2_000);
+    for (command, line) in [
+        ("zunionstore", format!("key 17{}", " z".repeat(17))),
+        ("xreadgroup", format!("GROUP g {name} STREAMS key >")),
+        ("xautoclaim", format!("key g {name} 0 0")),
+    ] {
+        let args: Vec<&str> = line.split(' ').collect();
+        let (table, hash) = (TableIndex::default(), hasher().hash(args[0].as_bytes()));
+        let mut batch = Batch::new();
+        let head = OpHead { code: code(command), partition: ID, table, resp3: false, hash };
+        batch.push(head, args.iter().map(|arg| arg.as_bytes()));
+        let mut writer = EntryWriter::new();
+        writer.run(&batch.op(0));
+        let current = writer.take_behind(&[], Millis(1));
+        let legacy = [&[3], &current[1..]].concat();
+
+        let mut replica = replica();
+        let mut hits_limit = |entry: &[u8]| {
+            let mut answers = AppliedAnswers::default();
+            replica.apply_entry(entry, true, &mut answers).unwrap();
+            answers.replies.get(0).starts_with(b"-ERR")
+        };
+        assert_eq!([&legacy[..], &current].map(&mut hits_limit), [false, true], "{command}");
+    }
+}

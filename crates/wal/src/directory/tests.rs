@@ -49,7 +49,7 @@ fn what_it_is_told_it_remembers() {
     let (fields, _) = text.split_once("crc: ").expect("a checksum");
     assert_eq!(
         fields,
-        "# Whose data this directory holds. Kept by the node; do not edit.\nformat: 5\n\
+        "# Whose data this directory holds. Kept by the node; do not edit.\nformat: 6\n\
          cluster: shop\nnode: 2\nlayout.partitions: 12\nlayout.nodes: 1 2 3\nlife: 6\n\
          replica: 1700000000\nready: yes\nformed: yes\n\
          boot: boot-2\nstopped: cleanly\n"
@@ -190,17 +190,17 @@ fn a_damaged_identity_is_refused() {
         let error = open(&disk).err().expect("refused");
         assert!(matches!(error, Error::Corrupt(_)), "{length} bytes: {error}");
     }
-    let newer = String::from_utf8(whole).expect("text").replace("format: 5", "format: 6");
+    let newer = String::from_utf8(whole).expect("text").replace("format: 6", "format: 7");
     let (fields, _) = newer.split_once("crc: ").expect("a checksum");
     let crc = crc32fast::hash(fields.as_bytes());
     disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
-    let expected = format!("{DIR}/identity is of format 6, which is not known");
+    let expected = format!("{DIR}/identity is of format 7, which is not known");
     assert_eq!(refusal(open(&disk)), expected);
-    let fields = fields.replace("format: 6", "format: 3");
+    let fields = fields.replace("format: 7", "format: 3");
     let crc = crc32fast::hash(fields.as_bytes());
     disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
     assert!(refusal(open(&disk)).contains("is of format 3, which this version does not read"));
-    let fields = fields.replace("format: 3", "format: 4");
+    let fields = fields.replace("format: 3", "format: 5");
     let crc = crc32fast::hash(fields.as_bytes());
     disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
     assert!(open(&disk).is_ok());
