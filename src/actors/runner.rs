@@ -11,7 +11,7 @@ use actix::{Actor, Addr, Handler, Message, SyncArbiter, SyncContext};
 use futures::future::select_all;
 use quorate_base::ids::PartitionId;
 use quorate_commands::argv::{Argv, ArgvBuf};
-use quorate_commands::latency;
+use quorate_commands::latency::SlowArgs;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::Spec;
 use quorate_scripting::call::{CallKind, ScriptCall};
@@ -79,7 +79,7 @@ pub struct Running {
     /// The name of the function, if it is one.
     pub function: Option<Vec<u8>>,
     /// The number of its keys, its keys and its arguments, cut as the slow log has them.
-    pub words: Vec<Vec<u8>>,
+    pub words: SlowArgs,
     /// Since when.
     pub since: Instant,
     /// Set to have it stopped.
@@ -171,7 +171,7 @@ impl Handler<ReservedRun> for Runner {
             [keys.as_bytes()].into_iter().chain(ScriptCall::words(&op).iter()).collect();
         let running = Arc::new(Running {
             function: (call.kind == CallKind::Function).then(|| ScriptCall::function(&op).to_vec()),
-            words: latency::clip(words.into_iter()),
+            words: SlowArgs::new(words.into_iter()),
             since: Instant::now(),
             is_killed: AtomicBool::new(false),
         });

@@ -41,7 +41,7 @@ use quorate_commands::acl::{AclCommand, public_words};
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::blocked::BlockedCall;
 use quorate_commands::client::{Client, Then};
-use quorate_commands::latency::{self, Spelling};
+use quorate_commands::latency::{SlowArgs, Spelling};
 use quorate_commands::node_query::NodeQuery;
 use quorate_commands::plan::{self, PieceLayout, Placing, Plan};
 use quorate_commands::pubsub::{self, PubSubCall};
@@ -126,7 +126,7 @@ struct Session {
     /// A command that waits for a pause to end.
     held: ArgvBuf,
     /// The command that waits for all before it, for the slow log.
-    said: Vec<Vec<u8>>,
+    said: SlowArgs,
     /// The name of the first gathered command as the client spelled it, for the slow log.
     spelling: Spelling,
     /// Whether its client does not want its reply.
@@ -259,7 +259,7 @@ impl Session {
             entry,
             feed: None,
             held: ArgvBuf::default(),
-            said: Vec::new(),
+            said: SlowArgs::default(),
             spelling: Spelling::default(),
             mute: false,
             settings: 0,
@@ -817,9 +817,9 @@ fn note_untimed(spec: &Spec, argv: Argv<'_>, client: &Client, local: &Local) {
 }
 
 /// A request's words for the slow log, without secrets.
-fn said(argv: Argv<'_>) -> Vec<Vec<u8>> {
+fn said(argv: Argv<'_>) -> SlowArgs {
     let public = public_words(argv);
-    latency::clip((0..argv.len()).map(|at| if at < public { argv.get(at) } else { b"(redacted)" }))
+    SlowArgs::new((0..argv.len()).map(|at| if at < public { argv.get(at) } else { b"(redacted)" }))
 }
 
 impl Gathered {

@@ -203,7 +203,9 @@ impl Flight {
             with_ops.for_each(|lane| lane.is_fresh = true);
             return;
         }
-        let mut gate = Box::<Gate>::default();
+        let (pipeline, numbers) =
+            (Pipeline::with_capacity(self.len()), Vec::with_capacity(self.len()));
+        let mut gate = Box::new(Gate { pipeline, numbers });
         let (mut spreads, mut named) = (0, Vec::new());
         for (place, turn) in self.order.iter().enumerate() {
             match turn & !MUTE {

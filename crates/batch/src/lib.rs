@@ -136,6 +136,13 @@ impl Batch {
         Batch::default()
     }
 
+    /// Returns an empty batch with space for a few operations and `bytes` bytes of arguments.
+    #[inline]
+    pub fn with_capacity(bytes: usize) -> Batch {
+        let data = Vec::with_capacity(bytes);
+        Batch { data, ends: Vec::with_capacity(4), ops: Vec::with_capacity(2) }
+    }
+
     /// The operations of these batches, end to end.
     pub fn concat<'a>(batches: impl Iterator<Item = &'a Batch> + Clone) -> Batch {
         let sum = |length: fn(&Batch) -> usize| batches.clone().map(length).sum();
@@ -197,12 +204,6 @@ impl Batch {
             self.push_arg(arg);
         }
         self.ops.push(Placed { head, args_end: self.ends.len() as u32 });
-    }
-
-    /// Reserves space for `bytes` more bytes of arguments.
-    #[inline]
-    pub fn reserve(&mut self, bytes: usize) {
-        self.data.reserve(bytes);
     }
 
     /// Appends a copy of another batch's operation.
@@ -467,6 +468,13 @@ pub enum Part<'a> {
 }
 
 impl Replies {
+    /// Returns no replies, with space for `count` short ones such as `+OK`.
+    #[inline]
+    pub fn with_capacity(count: usize) -> Replies {
+        let (bytes, ends) = (Vec::with_capacity(count * 8), Vec::with_capacity(count));
+        Replies { bytes, ends, ..Replies::default() }
+    }
+
     /// The replies of an operation after the other. Operations left at the end get none.
     /// `refuse` answers an operation by place whose reply does not fit in with the others.
     pub fn gather<'a>(

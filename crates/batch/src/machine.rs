@@ -313,11 +313,7 @@ impl AnswerBytes {
 
 /// What operations reply, if that is the same whatever the tables hold.
 pub fn foretell_all<'a, M: Machine>(ops: impl Iterator<Item = Op<'a>>) -> Option<Replies> {
-    let mut replies = Replies::default();
-    let count = ops.size_hint().0;
-    replies.ends.reserve(count);
-    // The usual reply is "+OK\r\n".
-    replies.bytes.reserve(count * 5);
+    let mut replies = Replies::with_capacity(ops.size_hint().0);
     for op in ops {
         M::foretell(&op, &mut replies.bytes).then(|| replies.end())?;
     }

@@ -12,15 +12,16 @@
 //!
 //! Keys are known by a hash: two that share one wait for each other in vain, and no harm is done.
 
+use hashbrown::HashMap;
 use quorate_base::rules::{Rule, kept};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// The order of commands that were gathered together.
 #[derive(Debug, Default)]
 pub(crate) struct Pipeline {
     commands: Vec<PipelinedCommand>,
     /// The command that names a key last: it has waited for those before it.
-    latest: BTreeMap<u64, u32>,
+    latest: HashMap<u64, u32, foldhash::fast::FixedState>,
     /// The last command that may not overlap with anything.
     alone: Option<u32>,
     /// May start; the earliest goes first.
@@ -46,6 +47,12 @@ enum CommandProgress {
 }
 
 impl Pipeline {
+    /// Returns an empty pipeline with space for this number of commands, with two keys each.
+    pub(crate) fn with_capacity(commands: usize) -> Pipeline {
+        let latest = HashMap::with_capacity_and_hasher(2 * commands, Default::default());
+        Pipeline { commands: Vec::with_capacity(commands), latest, ..Pipeline::default() }
+    }
+
     /// Adds a command that names these keys, behind all there are. Returns its number: they are counted
     /// from 0.
     pub(crate) fn push(&mut self, lane: Option<u16>, keys: impl IntoIterator<Item = u64>) -> u32 {
@@ -61,7 +68,8 @@ impl Pipeline {
         let number = self.add(lane);
         let first = self.alone.unwrap_or(0);
         self.follow(number, (first..number).collect());
-        self.latest.clear();
+        // Unlike `clear`, this takes no time in proportion to the capacity when repeated.
+        self.latest = HashMap::default();
         self.alone = Some(number);
         number
     }

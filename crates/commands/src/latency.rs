@@ -77,28 +77,54 @@ pub struct Slow {
     /// How long it took.
     pub micros: u64,
     /// The command, clipped.
-    pub argv: Vec<Vec<u8>>,
+    pub argv: SlowArgs,
     /// The client's end of its connection.
     pub address: String,
     /// What the client called itself.
     pub name: String,
 }
 
-/// A command's words as the slow log keeps them, with Redis's marks where some are left out.
-pub fn clip<'w>(argv: impl ExactSizeIterator<Item = &'w [u8]>) -> Vec<Vec<u8>> {
-    let count = argv.len();
-    let kept = if count > WORDS_MAX { WORDS_MAX - 1 } else { count };
-    let clip = |word: &[u8]| match word.split_at_checked(WORD_BYTES_MAX) {
-        Some((begin, rest)) if !rest.is_empty() => {
-            [begin, format!("... ({} more bytes)", rest.len()).as_bytes()].concat()
+/// The arguments of a command as the slow log keeps them: at most 32, of at most 128 bytes each.
+///
+/// Every transaction copies its arguments in case it turns out to be slow, so they share one
+/// allocation. A length byte precedes each argument.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SlowArgs(Vec<u8>);
+
+impl SlowArgs {
+    /// Copies the arguments. As in Redis, a note replaces the omitted bytes and arguments.
+    pub fn new<'w>(argv: impl ExactSizeIterator<Item = &'w [u8]>) -> SlowArgs {
+        let count = argv.len();
+        let kept = if count > WORDS_MAX { WORDS_MAX - 1 } else { count };
+        let mut args = SlowArgs(Vec::with_capacity(WORD_BYTES_MAX));
+        argv.take(kept).for_each(|word| args.push(word));
+        if count > kept {
+            args.push(format!("... ({} more arguments)", count - kept).as_bytes());
         }
-        _ => word.to_vec(),
-    };
-    let mut clipped: Vec<Vec<u8>> = argv.take(kept).map(clip).collect();
-    if count > kept {
-        clipped.push(format!("... ({} more arguments)", count - kept).into_bytes());
+        args
     }
-    clipped
+
+    /// Appends an argument, truncated to 128 bytes and a note.
+    #[inline]
+    pub fn push(&mut self, word: &[u8]) {
+        let (start, kept) = (self.0.len(), word.len().min(WORD_BYTES_MAX));
+        self.0.push(kept as u8);
+        self.0.extend_from_slice(&word[..kept]);
+        if word.len() > kept {
+            let note = format!("... ({} more bytes)", word.len() - kept);
+            self.0[start] += note.len() as u8;
+            self.0.extend_from_slice(note.as_bytes());
+        }
+    }
+
+    /// Returns the arguments in order.
+    pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        let mut rest = &self.0[..];
+        std::iter::from_fn(move || {
+            let length = *rest.split_off_first()?;
+            rest.split_off(..usize::from(length))
+        })
+    }
 }
 
 /// The letter case of a command name. An operation keeps only the command's code, so the slow log needs
@@ -161,7 +187,7 @@ pub(super) fn show_slow(entries: &[Slow], reply: &mut Reply<'_>) {
         reply.int(*id as i64);
         reply.int((at.0 / 1000) as i64);
         reply.int(*micros as i64);
-        reply.array(argv.len());
+        reply.array(argv.iter().count());
         argv.iter().for_each(|word| reply.bulk(word));
         reply.bulk(address.as_bytes());
         reply.bulk(name.as_bytes());
@@ -358,7 +384,8 @@ mod tests {
     #[test]
     fn long_commands_are_clipped_as_redis_clips_them() {
         let argv: Vec<Vec<u8>> = (0..40).map(|n| vec![b'x'; 100 + n]).collect();
-        let clipped = clip(argv.iter().map(Vec::as_slice));
+        let clipped = SlowArgs::new(argv.iter().map(Vec::as_slice));
+        let clipped: Vec<&[u8]> = clipped.iter().collect();
         assert_eq!(clipped.len(), 32);
         assert_eq!(clipped[28], argv[28]);
         assert!(clipped[29].ends_with(b"x... (1 more bytes)"));
@@ -369,7 +396,7 @@ mod tests {
     fn the_log_forgets_the_oldest() {
         let mut log = SlowLog::default();
         for id in 0..5 {
-            let (argv, address, name) = (Vec::new(), String::new(), String::new());
+            let (argv, address, name) = (SlowArgs::default(), String::new(), String::new());
             log.push(Slow { id, at: Millis(0), micros: 1, argv, address, name }, 3);
         }
         let ids: Vec<u64> = log.entries().iter().map(|entry| entry.id).collect();

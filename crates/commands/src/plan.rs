@@ -27,7 +27,8 @@ use quorate_cluster::slots::{Atlas, Partitions};
 use quorate_store::number::parse_int;
 use quorate_store::tables::Access;
 use quorate_store::tables::KeyHasher;
-use quorate_txn::protocol::{Claim, Granule, Mode, Participants, Share, Work};
+use quorate_txn::protocol::{Claim, Granule, Mode, Share, Work};
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
 /// Where a command is asked: what turns its keys into places.
@@ -295,22 +296,17 @@ fn everywhere(
 
 fn per_key(spec: &Spec, data: &Data, merge: Merge, argv: Argv<'_>, place: &Placing<'_>) -> Plan {
     let step = spec.keys.step as usize;
-    let mut shares: BTreeMap<PartitionId, Share> = BTreeMap::new();
-    let mut placed: Vec<(PartitionId, u32)> = Vec::new();
+    let mut parts = PartsBuilder::with_capacity(argv.len() / step.max(1));
     for at in spec.keys.positions(argv.len()) {
-        let head = place.head(data, argv.get(at));
-        let batch = &mut shares.entry(head.partition).or_default().batch;
-        placed.push((head.partition, batch.len() as u32));
-        batch.reserve(argv.from(at).take(step).map(<[u8]>::len).sum());
-        batch.push(head, argv.from(at).take(step));
+        let (head, args) = (place.head(data, argv.get(at)), argv.part(at..at + step));
+        parts.batch_for(head.partition, args.bytes()).push(head, args.from(0));
     }
-    let layout = in_order(merge, &shares, placed);
+    let (shares, layout) = parts.finish(merge);
     if place.atlas.is_eventual(place.table) {
         // Each key by itself: there is no moment that all copies agree on.
         let batches = shares.into_iter().map(|(partition, share)| (partition, share.batch));
         return Plan::Each { batches: batches.collect(), layout };
     }
-    let shares = shares.into_iter().collect();
     let work = Work { mode: mode(spec), shares, script: Batch::new(), is_one: false };
     Plan::Spread { work, layout }
 }
@@ -332,16 +328,13 @@ fn streams(spec: &Spec, data: &Data, argv: Argv<'_>, place: &Placing<'_>) -> Pla
     if heads.iter().all(|head| head.partition == heads[0].partition) {
         return Plan::One(heads[0]);
     }
-    let mut shares: BTreeMap<PartitionId, Share> = BTreeMap::new();
-    let mut placed: Vec<(PartitionId, u32)> = Vec::new();
+    let mut parts = PartsBuilder::with_capacity(heads.len());
     for (head, at) in heads.into_iter().zip(keys.clone()) {
-        let batch = &mut shares.entry(head.partition).or_default().batch;
-        placed.push((head.partition, batch.len() as u32));
+        let batch = parts.batch_for(head.partition, 0);
         let own = [argv.get(at), argv.get(at + keys.len())];
         batch.push(head, argv.from(1).take(first - 1).chain(own));
     }
-    let layout = in_order(Merge::Streams, &shares, placed);
-    let shares = shares.into_iter().collect();
+    let (shares, layout) = parts.finish(Merge::Streams);
     let work = Work { mode: mode(spec), shares, script: Batch::new(), is_one: writes };
     Plan::Spread { work, layout }
 }
@@ -349,28 +342,46 @@ fn streams(spec: &Spec, data: &Data, argv: Argv<'_>, place: &Placing<'_>) -> Pla
 /// Returns a transaction that applies all of these operations, or none if one fails. Its reply is the
 /// first error, or else the reply of the last operation.
 pub(super) fn all_or_nothing(ops: &Batch, mode: Mode) -> (Work, PieceLayout) {
-    let mut shares: BTreeMap<PartitionId, Share> = BTreeMap::new();
-    let mut placed: Vec<(PartitionId, u32)> = Vec::new();
+    let mut parts = PartsBuilder::with_capacity(ops.len());
     for op in ops.iter() {
-        let batch = &mut shares.entry(op.head.partition).or_default().batch;
-        placed.push((op.head.partition, batch.len() as u32));
-        batch.push_op(&op);
+        parts.batch_for(op.head.partition, 0).push_op(&op);
     }
-    let layout = in_order(Merge::Last, &shares, placed);
-    let shares = shares.into_iter().collect();
+    let (shares, layout) = parts.finish(Merge::Last);
     (Work { mode, shares, script: Batch::new(), is_one: mode == Mode::Write }, layout)
 }
 
-/// Where the replies to pieces are that were put at these places of the shares.
-fn in_order(
-    merge: Merge,
-    shares: &BTreeMap<PartitionId, Share>,
-    placed: Vec<(PartitionId, u32)>,
-) -> PieceLayout {
-    let order: Participants = shares.keys().copied().collect();
-    let piece =
-        |(partition, op)| Piece { share: order.partition_point(|id| *id < partition) as u32, op };
-    PieceLayout { merge, pieces: placed.into_iter().map(piece).collect() }
+/// Groups a command's operations by partition, and remembers where each reply will be.
+struct PartsBuilder {
+    /// Sorted by partition.
+    shares: Vec<(PartitionId, Share)>,
+    /// One for each operation. Until `finish`, the index of the part is a partition id.
+    pieces: Vec<Piece>,
+}
+
+impl PartsBuilder {
+    fn with_capacity(ops: usize) -> PartsBuilder {
+        PartsBuilder { shares: Vec::with_capacity(ops.min(4)), pieces: Vec::with_capacity(ops) }
+    }
+
+    /// Returns the batch to which the caller must append the next operation, of about `bytes` bytes.
+    #[inline]
+    fn batch_for(&mut self, partition: PartitionId, bytes: usize) -> &mut Batch {
+        let at = self.shares.partition_point(|(id, _)| *id < partition);
+        if self.shares.get(at).is_none_or(|(id, _)| *id != partition) {
+            self.shares.insert(at, (partition, Batch::with_capacity(bytes).into()));
+        }
+        let batch = &mut self.shares[at].1.batch;
+        self.pieces.push(Piece { share: partition.0.into(), op: batch.len() as u32 });
+        batch
+    }
+
+    fn finish(self, merge: Merge) -> (Vec<(PartitionId, Share)>, PieceLayout) {
+        let PartsBuilder { shares, mut pieces } = self;
+        for piece in &mut pieces {
+            piece.share = shares.partition_point(|(id, _)| u32::from(id.0) < piece.share) as u32;
+        }
+        (shares, PieceLayout { merge, pieces })
+    }
 }
 
 fn gather(spec: &Spec, data: &Data, argv: Argv<'_>, place: &Placing<'_>) -> Plan {
@@ -470,7 +481,7 @@ impl PieceLayout {
     }
 
     fn collect<'r>(&self, replies: &'r [Replies]) -> Option<Merged<'r>> {
-        let mut encoded = Vec::with_capacity(self.pieces.len());
+        let mut encoded = SmallVec::<[_; 8]>::with_capacity(self.pieces.len());
         for piece in &self.pieces {
             encoded.push(piece.reply(replies)?);
         }

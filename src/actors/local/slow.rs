@@ -2,6 +2,7 @@
 
 use super::Local;
 use quorate_commands::client::Client;
+use quorate_commands::latency::SlowArgs;
 use quorate_commands::latency::{Events, Slow, SlowLog, Spike};
 use quorate_commands::spec::{FAST, Spec};
 use std::cell::RefCell;
@@ -25,7 +26,7 @@ impl Local {
         took: Duration,
         spec: Option<&Spec>,
         client: &Client,
-        said: impl FnOnce() -> Vec<Vec<u8>>,
+        said: impl FnOnce() -> SlowArgs,
     ) {
         let thresholds = self.thresholds.get();
         let micros = took.as_micros() as u64;

@@ -285,7 +285,7 @@ fn stats(local: &Local, libraries: &Libraries, reply: &mut Reply<'_>) {
         Some((running, name)) => {
             reply.map(3);
             [b"name", &name[..], b"command"].iter().for_each(|word| reply.bulk(word));
-            reply.array(2 + running.words.len());
+            reply.array(2 + running.words.iter().count());
             [b"fcall", &name[..]].iter().for_each(|word| reply.bulk(word));
             running.words.iter().for_each(|word| reply.bulk(word));
             reply.bulk(b"duration_ms");

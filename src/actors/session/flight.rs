@@ -14,6 +14,7 @@ use quorate_batch::flight::{KEEP_BYTES_MAX, known_as, op_keys};
 use quorate_batch::machine::{Machine, Scope};
 use quorate_batch::{Batch, Replies};
 use quorate_commands::Redis;
+use quorate_commands::latency::SlowArgs;
 use quorate_commands::plan::PieceLayout;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::Spec;
@@ -27,6 +28,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
+
+/// The initial capacity of a transaction's reply. A status or an integer fits.
+const SHORT_REPLY_BYTES: usize = 32;
 
 /// Transactions of one connection that are gathered together, and so under way, at most.
 pub(super) const TRANSACTIONS_MAX: usize = 128;
@@ -45,7 +49,7 @@ pub(super) struct Spread {
     pub finish: Finish,
     pub spec: &'static Spec,
     /// For the slow log.
-    pub said: Vec<Vec<u8>>,
+    pub said: SlowArgs,
     pub resp3: bool,
 }
 
@@ -130,7 +134,7 @@ pub(super) struct Begun {
 struct Finished {
     finish: Finish,
     spec: &'static Spec,
-    said: Vec<Vec<u8>>,
+    said: SlowArgs,
     resp3: bool,
 }
 
@@ -323,7 +327,7 @@ impl Session {
 
     fn end(&mut self, begun: Begun, ended: Ended) {
         let Begun { number, spread: Finished { finish, spec, said, resp3 }, at, .. } = begun;
-        let mut reply = Vec::new();
+        let mut reply = Vec::with_capacity(SHORT_REPLY_BYTES);
         finish.reply(ended, &mut Reply::new(&mut reply, resp3));
         self.local.note_reply(Some(spec), &reply);
         self.note_said(spec, said, at);

@@ -10,7 +10,7 @@ use quorate_batch::machine::Machine;
 use quorate_batch::{Batch, Replies};
 use quorate_commands::Redis;
 use quorate_commands::argv::{Argv, ArgvBuf};
-use quorate_commands::latency;
+use quorate_commands::latency::SlowArgs;
 use quorate_commands::node_query::{LookFn, NodeQuery, Question, Show};
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{self, DENYOOM, Spec};
@@ -90,10 +90,10 @@ impl Session {
             let name = spec::full_name(first.0);
             let name = self.spelling.of(name.split('|').next().unwrap_or_default());
             let argv: Vec<&[u8]> = std::iter::once(&name[..]).chain(op.args.iter()).collect();
-            let mut argv = latency::clip(argv.into_iter());
+            let mut argv = SlowArgs::new(argv.into_iter());
             if batch.len() > 1 {
                 let more = batch.len() - 1;
-                argv.push(format!("... (and {more} more commands with it)").into_bytes());
+                argv.push(format!("... (and {more} more commands with it)").as_bytes());
             }
             argv
         });
@@ -113,7 +113,7 @@ impl Session {
     }
 
     /// Notes how long a command took that no Bucket has measured.
-    pub(super) fn note_said(&mut self, spec: &'static Spec, said: Vec<Vec<u8>>, begun: Instant) {
+    pub(super) fn note_said(&mut self, spec: &'static Spec, said: SlowArgs, begun: Instant) {
         let took = begun.elapsed();
         self.local.spend(spec, took);
         self.local.note_round(took, Some(spec), &self.state.client, || said);

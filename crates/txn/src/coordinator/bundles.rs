@@ -230,7 +230,7 @@ fn split(bundle: &Txn, replies: &[Replies], effects: &mut Vec<TxnEffect>) {
     for (client, work) in &bundle.members {
         let parts = work.shares.iter().map(|(id, share)| {
             let place = bundle.work.shares.partition_point(|(other, _)| other < id);
-            let mut part = Replies::default();
+            let mut part = Replies::with_capacity(share.batch.len());
             unread
                 .get_mut(place)
                 .into_iter()
