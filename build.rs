@@ -1,4 +1,4 @@
-//! Tells the binary which commit it is built from, where that can be known.
+//! Sets `QUORATE_COMMIT` to the git commit being built, or to `unknown` outside a checkout.
 
 #![allow(clippy::disallowed_macros, reason = "this is how cargo is told")]
 
@@ -7,14 +7,14 @@ use std::process::Command;
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    // A repository above these sources (they were unpacked into somebody's project) is not theirs.
+    // Ignore an enclosing repository: the sources may have been unpacked inside another project.
     let own = git(&["rev-parse", "--show-prefix"]).is_some_and(|prefix| prefix.is_empty());
     let commit = git(&["rev-parse", "--short=12", "HEAD"]).filter(|_| own);
     println!("cargo:rustc-env=QUORATE_COMMIT={}", commit.as_deref().unwrap_or("unknown"));
-    // The commit is part of the version that `--version` tells, so a new one builds the crate again.
-    // `HEAD` says which branch that is of, its log has a new line whenever the commit changes.
-    // Git knows where these lie; in a linked worktree it is not below `.git`. Cargo takes a file
-    // that is missing for one that has changed and would build the whole crate every time.
+    // `--version` prints the commit, so a new commit must trigger a rebuild. `HEAD` changes with
+    // the branch, and `logs/HEAD` gains a line whenever the commit changes. Git resolves the paths
+    // because a linked worktree keeps them outside `.git`. Missing files are skipped: Cargo treats
+    // them as changed and would rebuild every time.
     for file in ["HEAD", "logs/HEAD"] {
         let path = git(&["rev-parse", "--git-path", file]).filter(|_| own);
         if let Some(path) = path.filter(|path| Path::new(path).is_file()) {
@@ -23,7 +23,7 @@ fn main() {
     }
 }
 
-/// What git says, or `None` where there is no git or it has nothing to say.
+/// Runs git and returns its output, or `None` if git is missing or fails.
 fn git(args: &[&str]) -> Option<String> {
     let output = Command::new("git").args(args).output().ok()?;
     let text = String::from_utf8(output.stdout).ok()?;

@@ -1,8 +1,8 @@
-//! Micro-benchmarks of the store and of what turns requests, entries and pages into bytes and back:
-//! `cargo bench --bench micro`.
+//! Micro-benchmarks of the store and of the codecs for requests, log entries and pages. Run them
+//! with `cargo bench --bench micro`.
 //!
-//! They tell what a change does to one function, by the ratio of two runs on one machine. What a
-//! client gets of it is for the scripts beside this file to tell.
+//! Compare two runs on the same machine to see how a change affects one function. The scripts in
+//! this directory measure end-to-end performance.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
@@ -12,20 +12,20 @@ use quorate_base::ids::{Millis, NodeId, PartitionId, ReplicaId, TableIndex};
 use quorate_batch::{Batch, Layout, OpHead};
 use quorate_commands::spec;
 use quorate_partition::record::{Entry, EntryWriter, Section};
-use quorate_resp::{Limits, Requests, encode_request};
-use quorate_store::eventual::merging::{MergeIntent, MergedValue};
+use quorate_resp::{Limits, RequestParser, encode_request};
+use quorate_store::eventual::crdt::{MergeIntent, MergedValue};
 use quorate_store::eventual::record::Record;
 use quorate_store::item::Item;
 use quorate_store::pages::{BLOCK_BYTES, ItemsWriter, PagedItem, PagesReader};
 use quorate_store::tables::{Access, Expires, KeyHasher, Tables};
 
-/// Items of a table that is looked into: more than the caches of a core hold.
+/// Number of items in the table for lookup benchmarks, chosen to exceed a CPU core's caches.
 const ITEMS: usize = 200_000;
-/// What one sample does, where a single operation is too short to be timed.
+/// Operations per sample, for operations that are too fast to time individually.
 const ROUND: usize = 1_000;
-/// Operations of a pipeline, a batch and an entry.
+/// Operations per pipeline, batch or log entry.
 const OPS: usize = 16;
-/// Bytes that a step of a snapshot is asked for.
+/// Bytes requested from each snapshot step.
 const STEP_BYTES: usize = 64 << 10;
 
 const VALUE: [u8; 64] = [b'v'; 64];
@@ -42,7 +42,7 @@ fn key(number: usize) -> Vec<u8> {
     format!("key:{number:012}").into_bytes()
 }
 
-/// Tables with so many items in one of them.
+/// Returns tables in which the default table holds `items` items.
 fn tables(items: usize) -> Tables {
     let mut tables = Tables::new(KeyHasher::new(5));
     tables.begin(Millis(1), Access::Write);
@@ -52,13 +52,14 @@ fn tables(items: usize) -> Tables {
     tables
 }
 
-/// Keys with their hashes.
+/// Returns the hash and the key for each key number.
 fn keys(tables: &Tables, numbers: impl Iterator<Item = usize>) -> Vec<(u64, Vec<u8>)> {
     let hasher = tables.hasher();
     numbers.map(key).map(|key| (hasher.hash(&key), key)).collect()
 }
 
-/// All keys, scattered over the table: each round takes others, so that none is in a cache still.
+/// Returns all keys in scattered order. Each round uses different keys, so none is still in a CPU
+/// cache.
 fn scattered(tables: &Tables) -> Vec<(u64, Vec<u8>)> {
     keys(tables, (0..ITEMS).map(|number| number * 7_919 % ITEMS))
 }
@@ -114,7 +115,7 @@ fn tables_append(bencher: Bencher<'_, '_>) {
 fn tables_scan(bencher: Bencher<'_, '_>) {
     let tables = tables(ITEMS);
     let mut cursor = 0;
-    // Cells, of which a half to four fifths hold an item.
+    // // The counter counts hash table cells, of which 50% to 80% hold an item.
     bencher.counter(ItemsCount::new(ROUND)).bench_local(|| {
         cursor = tables.scan(TABLE(), cursor, ROUND, &mut |item| {
             black_box(item.key());
@@ -136,7 +137,7 @@ fn tables_snapshot_step(bencher: Bencher<'_, '_>) {
     });
 }
 
-/// SETs of different keys.
+/// Returns a batch of `SET`s on distinct keys.
 fn sets() -> Batch {
     let mut batch = Batch::new();
     let code = spec::lookup(b"set").and_then(|spec| spec.operation()).expect("a command").code;
@@ -166,7 +167,7 @@ fn entry_read(bencher: Bencher<'_, '_>) {
     bencher.counter(ItemsCount::new(OPS)).bench_local(|| {
         let mut entry = Entry::read(black_box(&bytes)).unwrap();
         let Some(Section::Runs(runs)) = entry.next_section().unwrap() else { return 0 };
-        runs.lay_out(&mut layout).unwrap().iter().map(|op| op.args.bytes().len()).sum()
+        runs.decode(&mut layout).unwrap().iter().map(|op| op.args.bytes().len()).sum()
     });
 }
 
@@ -192,17 +193,17 @@ fn requests_parse(bencher: Bencher<'_, '_>) {
     for number in 0..OPS {
         encode_request(&[b"SET", &key(number)[..], &VALUE], &mut pipeline);
     }
-    let (mut requests, limits) = (Requests::new(), Limits::default());
+    let (mut requests, limits) = (RequestParser::new(), Limits::default());
     bencher.counter(ItemsCount::new(OPS)).bench_local(|| {
         while let Some(words) = requests.next(black_box(&pipeline), &limits).unwrap() {
             black_box(words.name());
         }
-        let done = requests.done();
-        requests.dropped(done);
+        let done = requests.consumed();
+        requests.discard(done);
     });
 }
 
-/// A block of items.
+/// Encodes `items` as one block.
 fn page(items: &[Item], out: &mut Vec<u8>) {
     let mut writer = ItemsWriter::begin(out, TABLE());
     for item in items {
@@ -239,28 +240,29 @@ fn page_read(bencher: Bencher<'_, '_>) {
     });
 }
 
-/// Members of a set that is merged with another one.
+/// Members in each set of the merge benchmark.
 const MEMBERS: usize = 100;
 
-/// The record of a set that one node has filled by itself.
+/// Returns the encoded record of a set whose members were all added on `node`.
 fn set_of(node: u16) -> Vec<u8> {
     let members = (0..MEMBERS).map(|number| format!("member:{node}:{number}").into_bytes());
     let (set, written) = (MergedValue::Set(members.collect()), Millis(1_800_000_000_000));
     let (mut record, mut bytes) = (Record::default(), Vec::new());
     let replica = ReplicaId::new(NodeId(node), 0);
-    record.adapt(None, Some((set, None)), &MergeIntent::default(), (replica, written));
+    record.apply_change(None, Some((set, None)), &MergeIntent::default(), (replica, written));
     record.write_to(&mut bytes);
     bytes
 }
 
-/// What a copy does that is told of a set which was filled on two sides of a cut.
+/// Measures a replica merging two versions of a set that were written on opposite sides of a
+/// network partition.
 #[divan::bench]
 fn sets_merge(bencher: Bencher<'_, '_>) {
-    let (held, told) = (set_of(1), set_of(2));
+    let (held, received) = (set_of(1), set_of(2));
     let mut out = Vec::new();
     bencher.bench_local(|| {
         let mut record = Record::read_from(black_box(&held)).unwrap();
-        record.merge(&Record::read_from(black_box(&told)).unwrap());
+        record.merge(&Record::read_from(black_box(&received)).unwrap());
         out.clear();
         record.write_to(&mut out);
         black_box(out.len())

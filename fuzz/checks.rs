@@ -1,30 +1,31 @@
-//! What must hold of any bytes that a stranger may send, or a disk may give back: nothing panics,
-//! and how a stream is cut into reads changes nothing. Shared by the fuzz targets and by the test of
-//! their corpus.
+//! Properties that must hold for arbitrary bytes from the network or from disk: no input causes a
+//! panic, and the result does not depend on how a stream is split into reads. The fuzz targets and
+//! the corpus test share these checks.
 //!
-//! A fuzzer does not guess checksums. Where bytes have them, each input is read twice: as it is, and
-//! with the checksums put right, to see what is made of nonsense that a checksum vouches for.
+//! A fuzzer cannot guess checksums. For checksummed formats, each input is therefore parsed twice:
+//! unchanged, and with its checksums repaired. The second pass exercises malformed data that has a
+//! valid checksum.
 
 use quorate::net::frame;
 use quorate_acl::user::User;
 use quorate_acl::users::Users;
 use quorate_base::ids::{Millis, NodeId, PartitionId, TableIndex, TxnId};
-use quorate_batch::machine::Machine;
+use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, Layout, OpHead};
 use quorate_cluster::challenge::{Challenge, ChallengeSide, ClusterSecret};
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::dump::sealed;
 use quorate_commands::{Redis, spec};
 use quorate_partition::record::{Entry, Section};
-use quorate_partition::replica::{AppliedAnswers, Mutation, Replica};
+use quorate_partition::replica::{ApplyResults, Mutation, Replica};
 use quorate_partition::snapshot::Restorer;
-use quorate_resp::{Limits, ReplyReader, Requests, Value};
+use quorate_resp::{Limits, ReplyReader, RequestParser, Value};
 use quorate_store::image::{IMAGE_BLOCK_BYTES, IMAGE_PREFIX_BYTES, ImageReader};
 use quorate_store::packed::intset::{self, IntSet};
 use quorate_store::packed::{self, Element, Packed, PackedMut};
 use quorate_store::pages::{BLOCK_BYTES, BlockKind, Damaged, checksum};
 use quorate_store::tables::{Access, KeyHasher, Tables};
-use quorate_txn::protocol::Verdict;
+use quorate_txn::protocol::Decision;
 use quorate_wal::disk::File;
 use quorate_wal::{Disk, Identity, Options, Recovered, SegmentLog};
 use quorate_wire::Packet;
@@ -35,13 +36,13 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::LazyLock;
 
-/// Limits that a fuzzer's inputs can reach.
-const LIMITS: Limits = Limits { word_bytes: 4096, argv: 64, line_bytes: 256, request_bytes: 16384 };
+/// Parser limits small enough for fuzzer inputs to reach.
+const LIMITS: Limits = Limits { arg_bytes: 4096, argv: 64, line_bytes: 256, request_bytes: 16384 };
 
-/// Lengths of reads, in turn.
+/// Read sizes in bytes, used cyclically.
 const READS: [usize; 6] = [1, 2, 3, 7, 1, 61];
 
-/// The input in reads of different lengths.
+/// Splits the input into reads of varying size.
 fn reads(data: &[u8]) -> Vec<&[u8]> {
     let mut rest = data;
     let mut pieces = Vec::new();
@@ -56,39 +57,39 @@ fn reads(data: &[u8]) -> Vec<&[u8]> {
     pieces
 }
 
-/// Requests, and the error that ends them.
-type Asked = (Vec<Vec<Vec<u8>>>, Option<Vec<u8>>);
+/// The parsed requests, and the protocol error that stopped parsing, if any.
+type ParsedRequests = (Vec<Vec<Vec<u8>>>, Option<Vec<u8>>);
 
-fn ask(pieces: &[&[u8]]) -> Asked {
-    let (mut requests, mut buffer, mut asked) = (Requests::new(), Vec::new(), Vec::new());
+fn parse_requests(pieces: &[&[u8]]) -> ParsedRequests {
+    let (mut requests, mut buffer, mut parsed) = (RequestParser::new(), Vec::new(), Vec::new());
     for piece in pieces {
         buffer.extend_from_slice(piece);
         loop {
             match requests.next(&buffer, &LIMITS) {
-                Ok(Some(words)) => asked.push(words.from(0).map(<[u8]>::to_vec).collect()),
+                Ok(Some(words)) => parsed.push(words.from(0).map(<[u8]>::to_vec).collect()),
                 Ok(None) => break,
-                Err(error) => return (asked, Some(error.reply_text())),
+                Err(error) => return (parsed, Some(error.reply_text())),
             }
         }
-        assert!(requests.needs(buffer.len()) > buffer.len(), "it waits for what it has");
-        let done = requests.done();
+        assert!(requests.required_len(buffer.len()) > buffer.len(), "it waits for what it has");
+        let done = requests.consumed();
         buffer.drain(..done);
-        requests.dropped(done);
+        requests.discard(done);
     }
-    (asked, None)
+    (parsed, None)
 }
 
-/// A client's bytes.
+/// Checks that RESP requests parse identically whether the input arrives whole or in pieces.
 pub fn requests(data: &[u8]) {
-    let whole = ask(&[data]);
-    let cut = ask(&reads(data));
-    // A length that is too long may be refused before its line has come, but what went before is
-    // the same.
+    let whole = parse_requests(&[data]);
+    let cut = parse_requests(&reads(data));
+    // // An excessive length may be rejected before its line is complete, so the error text can
+    // differ. The preceding requests must be identical.
     assert_eq!(whole.0, cut.0);
     assert_eq!(whole.1.is_some(), cut.1.is_some());
 }
 
-/// A server's bytes.
+/// Checks that RESP reply boundaries are identical whether the input arrives whole or in pieces.
 pub fn replies(data: &[u8]) {
     let (mut at, mut lengths) = (0, Vec::new());
     while let Ok(Some(length)) = ReplyReader::new().next(&data[at..]) {
@@ -116,18 +117,18 @@ pub fn replies(data: &[u8]) {
     assert_eq!(lengths, cut);
 }
 
-/// A peer's bytes.
+/// Checks that peer frames decode identically whether the input arrives whole or in pieces.
 pub fn frames(data: &[u8]) {
     let mut buffer = data.to_vec();
     let mut whole: Vec<Packet> = Vec::new();
-    let sound = frame::take(&mut buffer, &mut whole).is_ok();
+    let is_valid = frame::take(&mut buffer, &mut whole).is_ok();
     let (mut buffer, mut cut) = (Vec::new(), Vec::new());
-    let cut_sound = reads(data).into_iter().all(|piece| {
+    let cut_is_valid = reads(data).into_iter().all(|piece| {
         buffer.extend_from_slice(piece);
         frame::take(&mut buffer, &mut cut).is_ok()
     });
-    assert_eq!((sound, &whole), (cut_sound, &cut));
-    // What was understood can be said again.
+    assert_eq!((is_valid, &whole), (cut_is_valid, &cut));
+    // // Every decoded packet must survive a round trip.
     for packet in whole {
         let mut again = Vec::new();
         frame::push(&packet, &mut again).expect("a packet that came fits a frame");
@@ -137,17 +138,17 @@ pub fn frames(data: &[u8]) {
     }
 }
 
-/// The partition that entries and snapshots are of.
+/// The partition used for all entries and snapshots.
 pub const PARTITION: PartitionId = PartitionId(7);
 
-/// Made once: its words are never given back.
+/// The key hasher. It is created once because each `KeyHasher::new` leaks its seed.
 pub static HASHER: LazyLock<KeyHasher> = LazyLock::new(|| KeyHasher::new(5));
 
-/// Later than the samples.
+/// A time later than any timestamp in the samples.
 const LATER: Millis = Millis(1 << 41);
 
-/// Walks all sections of an entry, and lays out its operations.
-fn walk(data: &[u8]) -> Result<(), Damaged> {
+/// Decodes every section of an entry, including its operations.
+fn decode_entry(data: &[u8]) -> Result<(), Damaged> {
     let mut entry = Entry::read(data)?;
     let mut layout = Layout::default();
     while let Some(section) = entry.next_section()? {
@@ -155,12 +156,12 @@ fn walk(data: &[u8]) -> Result<(), Damaged> {
             Section::Runs(runs) => runs,
             Section::Share(share) => {
                 share.participants().for_each(drop);
-                share.claims.iter().for_each(drop);
+                share.locks.iter().for_each(drop);
                 share.ops
             }
             _ => continue,
         };
-        let laid = runs.lay_out(&mut layout)?;
+        let laid = runs.decode(&mut layout)?;
         assert_eq!(laid.len(), runs.len());
         for op in laid.iter() {
             assert_eq!(op.args.iter().map(<[u8]>::len).sum::<usize>(), op.args.bytes().len());
@@ -169,24 +170,24 @@ fn walk(data: &[u8]) -> Result<(), Damaged> {
     Ok(())
 }
 
-/// Commits every intent, so that what was prepared is run.
+/// Commits every intent, so that the prepared operations are executed.
 fn commit_all(replica: &mut Replica<Redis>) {
     let txns: Vec<TxnId> = replica.intents().iter().map(|(txn, _)| *txn).collect();
     for txn in txns {
-        replica.apply(Mutation::Decide(txn, Verdict::Commit), LATER, &mut Vec::new());
+        replica.apply(Mutation::Decide(txn, Decision::Commit), LATER, &mut Vec::new());
     }
 }
 
-/// An entry of a partition's log.
+/// Applies the input as a partition log entry, on a leader and on a follower.
 pub fn entries(data: &[u8]) {
-    let walked = walk(data);
+    let decoded = decode_entry(data);
     let mut digests = [true, false].map(|leads| {
         let mut replica = Replica::<Redis>::new(PARTITION, *HASHER);
-        let mut answers = AppliedAnswers::default();
-        // Twice: an entry may find what it did itself.
+        let mut answers = ApplyResults::default();
+        // // Apply the entry twice, so that it also runs against the state that it created.
         for _ in 0..2 {
             let applied = replica.apply_entry(data, leads, &mut answers);
-            if walked.is_err() {
+            if decoded.is_err() {
                 assert!(applied.is_err(), "what cannot be walked is not applied");
             }
             if applied.is_err() {
@@ -197,12 +198,13 @@ pub fn entries(data: &[u8]) {
         assert!(replica.intents().is_empty(), "what has prepared is not over");
         Some(replica.digest())
     });
-    // Whether clients wait for the replies changes nothing.
+    // // The resulting state must not depend on whether clients wait for replies.
     let [leader, follower] = &mut digests;
     assert_eq!(leader, follower);
 }
 
-/// Small collections: readers come to an end on any bytes, and what is taken is what edits make.
+/// Checks the packed encodings of small collections. Readers must terminate on any input, and input
+/// that passes validation must equal the encoding rebuilt from its elements.
 pub fn packed(data: &[u8]) {
     let read = Packed::new(data);
     let forward: Vec<Vec<u8>> = read.iter().map(Element::to_vec).collect();
@@ -234,8 +236,8 @@ pub fn packed(data: &[u8]) {
     }
 }
 
-/// The payload of a value without its footer: `RESTORE` refuses it, or makes a value whose own payload
-/// makes the same again.
+/// Treats the input as a value payload without its footer. `RESTORE` must either reject the payload
+/// or create a value that survives a `DUMP` and `RESTORE` round trip.
 pub fn payloads(data: &[u8]) {
     let mut tables = Tables::new(*HASHER);
     let mut run = |name: &str, args: &[&[u8]]| {
@@ -259,22 +261,23 @@ pub fn payloads(data: &[u8]) {
     if run("restore-native", &[b"one", b"0", &sealed(data.to_vec(), 9)]) != b"+OK\r\n" {
         return;
     }
-    // One whose fields were all expired is gone.
+    // // A hash whose fields have all expired is not created.
     if run("exists", &[b"one"]) == b":0\r\n" {
         return;
     }
     let payload = dumped(run("dump", &[b"one"]));
     assert_eq!(run("restore", &[b"other", b"0", &payload]), b"+OK\r\n");
     let [one, other] = [b"one".as_slice(), b"other"].map(|key| {
-        let (held, mut described) = (tables.image(TableIndex::default(), key).held, Vec::new());
+        let (held, mut described) = (tables.key_state(TableIndex::default(), key).held, Vec::new());
         held.expect("it was dumped").value.borrow().describe(*HASHER, &mut described);
         described
     });
-    // Our own layout tells more of a string than Redis's.
+    // // Native payloads (type 0xf0 and above) record details of a string that Redis's format
+    // drops.
     assert!(one == other || data[0] >= 0xf0);
 }
 
-/// The stream of a replica's snapshot.
+/// Returns the encoded snapshot of a replica.
 pub fn snapshot(replica: &mut Replica<Redis>) -> Vec<u8> {
     let mut stream = Vec::new();
     replica.begin_snapshot(&mut stream);
@@ -294,7 +297,7 @@ fn restore(pieces: &[&[u8]]) -> Result<Replica<Redis>, Damaged> {
     restorer.finish()
 }
 
-/// How many items an image has.
+/// Parses a backup file and returns its item count.
 fn read_image(stream: &[u8]) -> Result<u64, String> {
     let cut = || "cut short".to_string();
     let (prefix, mut rest) = stream.split_first_chunk::<IMAGE_PREFIX_BYTES>().ok_or_else(cut)?;
@@ -305,13 +308,13 @@ fn read_image(stream: &[u8]) -> Result<u64, String> {
         reader.take(*head, content, &mut |_| items += 1)?;
         rest = behind;
     }
-    let told = reader.finish()?;
-    assert_eq!(told, items, "it passes on as many items as it counts");
-    Ok(told)
+    let reported = reader.finish()?;
+    assert_eq!(reported, items, "it passes on as many items as it counts");
+    Ok(reported)
 }
 
-/// The stream with the checksums of its blocks put right, but for a head's: for how many items it
-/// makes room is believed.
+/// Returns the stream with its block checksums repaired. Head blocks are left alone, because the
+/// reader trusts their item count when it preallocates memory.
 fn with_block_checksums(stream: &[u8]) -> Vec<u8> {
     let mut stream = stream.to_vec();
     let mut at = IMAGE_PREFIX_BYTES;
@@ -330,14 +333,14 @@ fn with_block_checksums(stream: &[u8]) -> Vec<u8> {
     stream
 }
 
-/// A snapshot of a replica, or an image of its items.
+/// Parses the input as a replica snapshot and as a backup file.
 pub fn snapshots(data: &[u8]) {
     for stream in [data, &with_block_checksums(data)] {
         let whole = restore(&[stream]).map(|replica| replica.digest());
         let cut = restore(&reads(stream));
         assert_eq!(whole, cut.as_ref().map(Replica::digest).map_err(Clone::clone));
         if let Ok(mut replica) = cut {
-            // What was understood can be said again.
+            // // Every restored replica must survive a snapshot round trip.
             let again = restore(&[&snapshot(&mut replica)]).map(|replica| replica.digest());
             assert_eq!(again, whole);
             commit_all(&mut replica);
@@ -346,13 +349,13 @@ pub fn snapshots(data: &[u8]) {
     }
 }
 
-/// The files of a log, in memory.
+/// An in-memory file system for the WAL.
 #[derive(Clone, Default)]
 pub struct MemoryDisk {
     files: Rc<RefCell<BTreeMap<PathBuf, MemoryFile>>>,
 }
 
-/// One of them.
+/// A file on a `MemoryDisk`.
 #[derive(Clone, Default)]
 pub struct MemoryFile(Rc<RefCell<Vec<u8>>>);
 
@@ -430,7 +433,7 @@ impl File for MemoryFile {
 }
 
 impl MemoryDisk {
-    /// One with a log of this one segment.
+    /// Creates a disk whose log consists of the given segment.
     fn with_segment(bytes: &[u8]) -> MemoryDisk {
         let disk = MemoryDisk::default();
         let file = MemoryFile(Rc::new(RefCell::new(bytes.to_vec())));
@@ -438,7 +441,7 @@ impl MemoryDisk {
         disk
     }
 
-    /// Opens its log.
+    /// Opens the log on this disk.
     pub fn log(&self) -> quorate_base::error::Result<(SegmentLog<MemoryDisk>, Recovered)> {
         let options = Options {
             segment_bytes: 64 << 10,
@@ -450,27 +453,28 @@ impl MemoryDisk {
         SegmentLog::open(self.clone(), Path::new("log"), options)
     }
 
-    /// The bytes of its log's first segment.
+    /// Returns the contents of the log's first segment.
     pub fn segment(&self) -> Vec<u8> {
         self.files.borrow()[Path::new(SEGMENT)].0.borrow().clone()
     }
 }
 
-/// The first segment of a log.
+/// The path of the log's first segment.
 const SEGMENT: &str = "log/0000000001.log";
 
-/// Bytes before a segment's first batch.
+/// The size of the segment header, which precedes the first batch.
 pub const HEADER_BYTES: usize = 4096;
 
-/// The header of a log's first segment.
+/// A valid header for the log's first segment.
 static HEADER: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let disk = MemoryDisk::default();
     disk.log().expect("a log in memory");
     disk.segment()[..HEADER_BYTES].to_vec()
 });
 
-/// Batches with their checksums, and those of their records, put right. Indexes are made small:
-/// for the gap up to one that a checksum vouches for room is made.
+/// Returns the batches with their batch and record checksums repaired. Also clears the high bytes
+/// of each index, because recovery allocates memory for the gap up to any index with a valid
+/// checksum.
 fn with_record_checksums(batches: &[u8]) -> Vec<u8> {
     const BATCH: usize = 48;
     const RECORD: usize = 20;
@@ -499,7 +503,7 @@ fn with_record_checksums(batches: &[u8]) -> Vec<u8> {
     batches
 }
 
-/// Reads a log, which is refused or reads the same again.
+/// Recovers a log from `segment`. Recovery must either fail or give the same result a second time.
 fn recover(segment: &[u8]) {
     let disk = MemoryDisk::with_segment(segment);
     let Ok((log, recovered)) = disk.log() else { return };
@@ -512,12 +516,12 @@ fn recover(segment: &[u8]) {
     assert_eq!(again.groups, recovered.groups);
 }
 
-/// The batches of a log's segment, or its header.
+/// Runs WAL recovery with the input as a segment's batches, and then as its header.
 pub fn records(data: &[u8]) {
     for batches in [data, &with_record_checksums(data)] {
         recover(&[&HEADER, batches].concat());
     }
-    // A header that does not even begin as one is refused at once.
+    // // Skip input without the header's magic number, which is rejected immediately.
     if data.starts_with(&HEADER[..4]) {
         let mut segment = data.to_vec();
         segment.resize(segment.len().max(HEADER_BYTES), 0);
@@ -528,8 +532,9 @@ pub fn records(data: &[u8]) {
     }
 }
 
-/// Rules of `ACL SETUSER`, a line each, and a last line with a command. A user is the same once it was
-/// stored and read again, and the quick check allows nothing that the whole one denies.
+/// Treats the input as `ACL SETUSER` rules, one per line, followed by a line with a command. The
+/// user must survive a round trip through its stored rules, and the fast permission check must not
+/// allow a command that the full check denies.
 pub fn rules(data: &[u8]) {
     let mut lines: Vec<&[u8]> = data.split(|byte| *byte == b'\n').collect();
     let command: ArgvBuf = lines.pop().unwrap_or_default().split(|byte| *byte == b' ').collect();
@@ -539,24 +544,25 @@ pub fn rules(data: &[u8]) {
     if let Some(spec) = spec::find(command.argv()) {
         let (rights, argv) = (user.rights(), command.argv());
         let is_allowed = rights.check(spec, argv).is_ok();
-        assert!(is_allowed || !rights.surely_allow(spec, argv) && !rights.allow_everything());
+        assert!(is_allowed || !rights.fast_path_allows(spec, argv) && !rights.allow_everything());
     }
 }
 
-/// What a stranger sends in the handshake between nodes, on either side. It is never taken for a node, and
-/// a listener tells it nothing but its nonce.
+/// Feeds unauthenticated input to each side of the node-to-node handshake. The handshake must never
+/// succeed, and a listener must send nothing except its nonce.
 pub fn handshakes(data: &[u8]) {
     let secret = ClusterSecret::new("c", b"not in the corpus");
     for side in [ChallengeSide::Listener, ChallengeSide::Dialler] {
-        let ((mut challenge, mut said), mut rest) =
+        let ((mut challenge, mut sent), mut rest) =
             (Challenge::begin(&secret, side, NodeId(1), [7; 32]), data);
-        while let Some(heard) = rest.split_off(..challenge.awaits().expect("it is not proven"))
-            && let Ok(answer) = challenge.hear(heard)
+        while let Some(received) =
+            rest.split_off(..challenge.bytes_needed().expect("it is not proven"))
+            && let Ok(answer) = challenge.receive(received)
         {
-            said.extend(answer);
+            sent.extend(answer);
         }
-        assert!(side == ChallengeSide::Dialler || said.is_empty() || said == [7; 32]);
-        // In an open cluster its introduction is read.
+        assert!(side == ChallengeSide::Dialler || sent.is_empty() || sent == [7; 32]);
+        // // A cluster without a secret parses the hello frame without authentication.
         drop(frame::first(&mut rest.to_vec()));
     }
 }

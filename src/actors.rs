@@ -1,25 +1,82 @@
-//! Mailboxes around the cores: what carries messages between cores, sockets and clocks.
+//! The actors of a node: the I/O layer around the pure cores in `crates/`.
 //!
-//! Every actor is the same few lines: take a message, hand it to the core, drain the core's
-//! effects, send each where it belongs. Decisions are in the pure rooms; where something goes is in the
-//! [`book::Book`].
+//! A core makes decisions but has no clock, socket, file or thread. An actor supplies these. It
+//! takes a message from its mailbox, passes it to its core with the current time, and sends the
+//! resulting effects to their recipients, which it finds in the [`router::Book`]. Each actor owns its
+//! state and handles one message at a time, so the data needs no mutexes.
+//!
+//! # Threads
+//!
+//! ```text
+//!               every worker thread       first worker thread
+//!             +---------------------+   +---------------------+
+//! clients <-->| Sessions <-> Bucket |<->| Peers               |<--> other nodes
+//!             +----------------+----+   | Coordinator         |
+//!                              |        | LockManager         |
+//!                +-------------+        | UserStore, Metrics  |
+//!                v             v        +---------------------+
+//!           WAL thread   snapshot thread
+//!
+//! control thread: the watchdog, and the sockets of control connections
+//! Runner threads: long-running Lua scripts
+//! ```
+//!
+//! Each worker thread (an *arbiter* in actix) runs one Bucket, which owns some partitions, and one
+//! Session per connected client. The first worker thread also runs the node-wide actors and one
+//! Peer per other node. The write-ahead log (WAL) and the snapshots have their own threads, so a
+//! slow disk does not block a worker.
+//!
+//! # Example: a replicated `SET`
+//!
+//! 1. The Session parses the command and looks up the leader of the key's partition.
+//! 2. The Session sends a batch to the leader's Bucket: through the submission queue on the same
+//!    thread, the mailbox on another thread, or a Peer for another node.
+//! 3. The Bucket proposes a raft entry. It sends the entry to the WAL writer, and through the Peers
+//!    to the followers.
+//! 4. Once a majority has persisted the entry, the Bucket replies and the Session writes `+OK`.
+//!
+//! A transaction that spans partitions goes to the Coordinator instead, which runs two-phase
+//! commit.
+//!
+//! Actors batch their output. The Bucket, the Coordinator and the WAL writer drain their mailboxes
+//! before they flush, so requests that arrive together share log writes, syncs and packets.
+//!
+//! # Modules
+//!
+//! | Module | Role |
+//! | --- | --- |
+//! | [`node`], [`recovery`] | Startup, recovery from disk, and shutdown. |
+//! | [`session`] | One task per client connection. |
+//! | [`worker`], [`submission`] | The state and the queue that a thread's Sessions share with its Bucket. |
+//! | [`bucket`] | A worker thread's partitions and their raft groups. |
+//! | [`coordinator`] | Transactions and the startup barrier. |
+//! | [`lock_manager`] | Wait queues for contended keys. |
+//! | [`peer`] | The two connections to another node. |
+//! | [`router`], [`dispatch`] | Routing, and batching by recipient. |
+//! | [`wal_writer`] | The WAL writer, with group commit. |
+//! | [`snapshot_store`] | Writing and transferring snapshots. |
+//! | [`users`] | The node's copy of the ACL users. |
+//! | [`runner`] | The thread pool for long-running scripts. |
+//! | [`metrics`] | Statistics, health and status. |
+//! | [`watchdog`] | Detection of stalled threads. |
+//! | [`failpoint`] | Crash points for tests. |
 
-pub mod archive;
-pub mod book;
 pub mod bucket;
 pub mod coordinator;
 pub mod dispatch;
 pub mod failpoint;
 mod interval;
-pub mod local;
 pub mod lock_manager;
-pub mod log;
 pub mod metrics;
 pub mod node;
 pub mod peer;
 pub mod recovery;
+pub mod router;
 pub mod runner;
 pub mod session;
+pub mod snapshot_store;
 pub mod submission;
 pub mod users;
+pub mod wal_writer;
 pub mod watchdog;
+pub mod worker;

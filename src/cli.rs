@@ -1,7 +1,8 @@
-//! The command line: `--role X` chooses a role, and the role has its own options.
+//! The command line. `--role X` selects a role, and each role has its own options.
 //!
-//! The role is taken off first, so each role's `--help` shows that role's options and no others.
-//! Without a role it is `local`: a whole cluster in one process, to try things out.
+//! The role is removed from the arguments before they are parsed, so `--help` lists only that
+//! role's options. The default role is `local`, which runs a whole cluster in one process for
+//! experiments.
 
 mod descriptors;
 mod failpoint;
@@ -17,14 +18,14 @@ use quorate_tools::{admin, bench, certs, chat, client, output};
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-/// What `--version` tells.
+/// The version string that `--version` prints.
 pub const VERSION: &str =
     concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("QUORATE_COMMIT"), ")");
 
-/// Exit code of an error in what the process was given.
+/// The exit code for invalid arguments.
 const USAGE: u8 = 2;
 
-/// A role: its name, what it is, its options, and how it runs.
+/// A mode of the binary: its name, description, options and entry point.
 struct Role {
     name: &'static str,
     about: &'static str,
@@ -77,19 +78,19 @@ const ROLES: [Role; 7] = [
     },
 ];
 
-/// Runs the role that the arguments choose.
+/// Runs the role selected by the arguments.
 pub fn run(args: Vec<OsString>) -> ExitCode {
     let (name, rest) = match take_role(args) {
         Ok(chosen) => chosen,
         Err(problem) => {
-            output::complain(&problem);
+            output::print_error(&problem);
             return ExitCode::from(USAGE);
         }
     };
     let wanted = name.as_deref().unwrap_or("local");
     let Some(role) = ROLES.iter().find(|role| role.name == wanted) else {
         let known: Vec<&str> = ROLES.iter().map(|role| role.name).collect();
-        output::complain(&format!("no role '{wanted}': the roles are {}", known.join(", ")));
+        output::print_error(&format!("no role '{wanted}': the roles are {}", known.join(", ")));
         return ExitCode::from(USAGE);
     };
     let mut command = (role.command)();
@@ -101,7 +102,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     match command.version(VERSION).disable_version_flag(false).try_get_matches_from(rest) {
         Ok(matches) => (role.run)(&matches),
         Err(error) => {
-            // Help and version are "errors" that go to the standard output.
+            // clap reports `--help` and `--version` as errors that print to standard output.
             let code = ExitCode::from(if error.use_stderr() { USAGE } else { 0 });
             match error.print() {
                 Err(problem) if !error.use_stderr() => output::failed(&problem, code),
@@ -119,7 +120,8 @@ fn roles() -> String {
     text
 }
 
-/// Takes the role off the arguments: `--role X`, `--role=X`, or `X` as the first word.
+/// Removes the role from the arguments. Accepts `--role X`, `--role=X`, or `X` as the first
+/// argument.
 fn take_role(args: Vec<OsString>) -> Result<(Option<String>, Vec<OsString>), String> {
     let mut rest: Vec<OsString> = Vec::with_capacity(args.len());
     let mut role = None;
@@ -157,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn the_role_is_taken_off() {
+    fn role_is_removed_from_arguments() {
         let role = |line: &str| take(line).unwrap().0;
         assert_eq!(role("quorate"), None);
         assert_eq!(role("quorate --port 9"), None);
@@ -171,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn every_role_has_sound_options() {
+    fn every_role_has_valid_options() {
         for role in &ROLES {
             (role.command)().version(VERSION).debug_assert();
         }

@@ -1,4 +1,4 @@
-//! The one binary: argv -> role -> exit code.
+//! The `quorate` binary. Runs the role selected by the arguments and returns its exit code.
 
 #![forbid(unsafe_code)]
 

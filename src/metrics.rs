@@ -1,31 +1,32 @@
-//! What a node counts, and how it tells: plain numbers, a ring of seconds, Prometheus's text.
+//! A node's counters, its per-second throughput series, and their export as CSV and Prometheus
+//! text.
 
 use serde::Serialize;
 use std::collections::VecDeque;
 use std::fmt::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Seconds that the throughput series remembers.
+/// The length of the throughput series, in seconds.
 pub(crate) const SERIES_SECONDS: usize = 3_600;
 
-/// What the Sessions of one arbiter counted since the node started.
+/// The totals for the client sessions of one worker thread since the node started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Counters {
-    /// Commands with one key that only read.
+    /// Single-key read commands.
     pub reads: u64,
-    /// Commands with one key that may write.
+    /// Single-key commands that may write.
     pub writes: u64,
-    /// Commands over several partitions.
+    /// Multi-partition commands.
     pub transactions: u64,
-    /// Commands that need no data.
+    /// Commands that access no data.
     pub others: u64,
-    /// Requests that were answered with an error.
+    /// Requests that returned an error.
     pub errors: u64,
-    /// Logins and TLS handshakes that have failed.
+    /// Failed logins and TLS handshakes.
     pub logins_failed: u64,
-    /// Commands that the rules of their user do not allow.
+    /// Commands denied by ACL rules.
     pub denied: u64,
-    /// Clients that connected.
+    /// Client connections accepted.
     pub connections_opened: u64,
     /// Bytes read from clients.
     pub bytes_in: u64,
@@ -34,7 +35,7 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// Adds another arbiter's.
+    /// Adds the counters of another worker thread.
     pub fn add(&mut self, other: &Counters) {
         self.reads += other.reads;
         self.writes += other.writes;
@@ -48,7 +49,7 @@ impl Counters {
         self.bytes_out += other.bytes_out;
     }
 
-    /// What was counted after `before`.
+    /// Returns the increase since `before`.
     pub fn since(&self, before: &Counters) -> Counters {
         Counters {
             reads: self.reads - before.reads,
@@ -64,67 +65,67 @@ impl Counters {
         }
     }
 
-    /// Commands of all kinds.
+    /// Returns the total number of commands.
     pub fn commands(&self) -> u64 {
         self.reads + self.writes + self.transactions + self.others
     }
 }
 
-/// What a node's process takes of its machine, as the operating system counts it.
+/// The resource usage of a node's process, as reported by the operating system.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {
-    /// Bytes of memory in RAM.
+    /// The resident set size, in bytes.
     pub resident: u64,
-    /// Seconds of processor time spent in the kernel.
+    /// The CPU time spent in the kernel, in seconds.
     pub kernel_seconds: f64,
-    /// Seconds of processor time spent in the process's own code.
-    pub own_seconds: f64,
+    /// The CPU time spent in user space, in seconds.
+    pub user_seconds: f64,
 }
 
-/// What a node's log counted since it was opened; told without asking the log, which may be busy
-/// with a slow disk.
+/// The statistics of a node's WAL since it was opened. They are atomics so that readers need not
+/// wait for the WAL thread, which may be blocked on a slow disk.
 #[derive(Debug, Default)]
 pub struct LogCounts {
-    /// Segments there are.
+    /// The current number of segments.
     pub segments: AtomicU64,
-    /// Bytes of their files.
+    /// The total size of the segment files, in bytes.
     pub length: AtomicU64,
-    /// Bytes in them that were ever written to.
+    /// The number of bytes in the segment files that have been written at least once.
     pub written: AtomicU64,
-    /// Syncs.
+    /// The number of syncs.
     pub syncs: AtomicU64,
-    /// Batches of records written.
+    /// The number of record batches written.
     pub batches: AtomicU64,
-    /// Bytes of them.
+    /// The total size of the written batches, in bytes.
     pub bytes: AtomicU64,
-    /// Bytes of records copied forward.
+    /// The bytes of live records copied forward out of old segments.
     pub copied: AtomicU64,
     /// Bytes of the largest write that has begun since the watchdog last reset this field, or 0 if no
     /// write was large.
     pub large_write: AtomicU64,
 }
 
-/// What a log takes and has done, as [`LogCounts`] tells it.
+/// A point-in-time copy of [`LogCounts`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogUsage {
-    /// Segments there are.
+    /// The current number of segments.
     pub segments: usize,
-    /// Bytes of their files.
+    /// The total size of the segment files, in bytes.
     pub bytes: u64,
-    /// Bytes in them that were ever written to.
+    /// The number of bytes in the segment files that have been written at least once.
     pub written: u64,
-    /// Syncs.
+    /// The number of syncs.
     pub syncs: u64,
-    /// Batches of records written.
+    /// The number of record batches written.
     pub batches: u64,
-    /// Bytes of them.
+    /// The total size of the written batches, in bytes.
     pub appended: u64,
-    /// Bytes of records copied forward.
+    /// The bytes of live records copied forward out of old segments.
     pub copied: u64,
 }
 
 impl LogCounts {
-    /// All of it, as it was counted last.
+    /// Returns the current values.
     pub fn usage(&self) -> LogUsage {
         let of = |count: &AtomicU64| count.load(Ordering::Relaxed);
         LogUsage {
@@ -139,88 +140,88 @@ impl LogCounts {
     }
 }
 
-/// What a whole node knows of itself at one moment.
+/// The metrics of a whole node at one point in time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Snapshot {
-    /// Counted by its Sessions.
+    /// The session counters, summed over all worker threads.
     pub counters: Counters,
-    /// Clients connected.
+    /// Currently connected clients.
     pub connected: u64,
-    /// Clients refused because there were too many.
+    /// Clients rejected at the connection limit.
     pub refused: u64,
-    /// Connections to the port for nodes that have not proven to be one.
+    /// Connections to the peer port that failed to authenticate as a node.
     pub strangers: u64,
-    /// Batches that its Buckets executed.
+    /// Batches executed by this node's Buckets.
     pub batches: u64,
-    /// Operations that its Buckets executed, those of other nodes' clients among them.
+    /// Operations executed by this node's Buckets, including operations forwarded by other nodes.
     pub operations: u64,
     /// Operations that waited for a contended key.
     pub waits: u64,
-    /// Items removed because their time had come.
+    /// Keys removed because they expired.
     pub expired: u64,
-    /// Keys that reads found.
+    /// Key lookups that found the key.
     pub hits: u64,
-    /// Keys that reads did not find.
+    /// Key lookups that did not find the key.
     pub misses: u64,
-    /// Writes of eventual tables that met others made at the same time.
+    /// Writes to eventual tables that conflicted with a concurrent write.
     pub conflicts: u64,
-    /// Keys that copies on other nodes lacked when they were compared.
+    /// Keys that anti-entropy found missing or stale on remote replicas.
     pub repairs: u64,
-    /// Keys that copies on other nodes have to be told.
+    /// Keys queued for delivery to remote replicas of eventual tables.
     pub owed: u64,
-    /// For how long the copy that is furthest behind has lacked something, in ms.
+    /// The largest replication lag of any remote replica of an eventual table, in milliseconds.
     pub behind_ms: u64,
-    /// Messages that were published, delivered and lost.
+    /// Pub/sub messages published, delivered and lost, in that order.
     pub messages: (u64, u64, u64),
-    /// Channels and patterns of the cluster that have subscribers.
+    /// Channels and patterns that have subscribers anywhere in the cluster.
     pub topics: u64,
-    /// Requests that wait at the lock manager now.
+    /// Requests currently waiting in the lock manager.
     pub waiting: u64,
-    /// Transactions under way.
+    /// Transactions in progress.
     pub active: u64,
     /// Transactions committed.
     pub commits: u64,
     /// Attempts aborted.
     pub aborts: u64,
-    /// Wounds obeyed.
+    /// Transaction attempts aborted by a wound from an older transaction.
     pub wounds: u64,
-    /// Transactions that were committed in a bundle.
+    /// Transactions committed as part of a group commit.
     pub bundled: u64,
-    /// Intents and outcomes that are not settled.
+    /// Intents and transaction outcomes that are not yet resolved.
     pub unsettled: u64,
-    /// Syncs of its log.
+    /// WAL syncs.
     pub log_syncs: u64,
-    /// Batches of records written to its log: what came together is one.
+    /// Record batches written to the WAL. Records that arrive together form one batch.
     pub log_batches: u64,
-    /// Bytes of them.
+    /// Bytes written to the WAL.
     pub log_bytes: u64,
-    /// Lines of its process's log that could not be written.
+    /// Diagnostic log lines that the process could not write.
     pub lines_dropped: u64,
-    /// Bytes of its tables.
+    /// The memory used by the tables, in bytes.
     pub table_bytes: u64,
-    /// Items and volatile items, by table.
+    /// For each table, the number of keys and the number of keys with an expiry.
     pub tables: Vec<(u64, u64)>,
 }
 
 /// One second of the throughput series.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Sample {
-    /// When it ended: seconds since the Unix epoch.
+    /// The end of the interval, in seconds since the Unix epoch.
     pub time: u64,
-    /// Commands with one key that only read.
+    /// Single-key read commands.
     pub reads: u64,
-    /// Commands with one key that may write.
+    /// Single-key commands that may write.
     pub writes: u64,
-    /// Commands over several partitions.
+    /// Multi-partition commands.
     pub transactions: u64,
     /// Operations executed by the node's Buckets.
     pub operations: u64,
-    /// Errors.
+    /// Requests that returned an error.
     pub errors: u64,
 }
 
 impl Sample {
-    /// What was counted between two snapshots.
+    /// Returns the difference between two snapshots.
     pub fn between(time: u64, before: &Snapshot, after: &Snapshot) -> Sample {
         let (old, new) = (&before.counters, &after.counters);
         Sample {
@@ -239,7 +240,7 @@ impl Sample {
 pub(crate) struct Series(VecDeque<Sample>);
 
 impl Series {
-    /// Appends a second, and forgets the oldest when there are too many.
+    /// Appends a sample, dropping the oldest one if the series is full.
     pub(crate) fn push(&mut self, sample: Sample) {
         if self.0.len() == SERIES_SECONDS {
             self.0.pop_front();
@@ -247,13 +248,13 @@ impl Series {
         self.0.push_back(sample);
     }
 
-    /// The samples, oldest first.
+    /// Returns the samples, oldest first.
     pub(crate) fn samples(&self) -> Vec<Sample> {
         self.0.iter().copied().collect()
     }
 }
 
-/// The samples as comma-separated values, a header first.
+/// Formats the samples as CSV with a header row.
 pub(crate) fn csv(samples: &[Sample]) -> String {
     let mut text = String::from("time,reads,writes,transactions,operations,errors\n");
     for sample in samples {
@@ -264,7 +265,7 @@ pub(crate) fn csv(samples: &[Sample]) -> String {
     text
 }
 
-/// A snapshot in Prometheus's text exposition format, version 0.0.4.
+/// Formats a snapshot in the Prometheus text exposition format, version 0.0.4.
 pub(crate) fn prometheus(snapshot: &Snapshot) -> String {
     let counters = &snapshot.counters;
     let mut text = String::new();
@@ -413,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn the_series_forgets_the_oldest() {
+    fn full_series_drops_oldest_sample() {
         let mut series = Series::default();
         for time in 0..SERIES_SECONDS as u64 + 5 {
             series.push(Sample { time, ..Sample::default() });
@@ -436,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn csv_has_a_row_a_sample() {
+    fn csv_has_one_row_per_sample() {
         let sample = Sample { time: 1, reads: 2, ..Sample::default() };
         let header = "time,reads,writes,transactions,operations,errors\n";
         assert_eq!(csv(&[sample]), format!("{header}1,2,0,0,0,0\n"));

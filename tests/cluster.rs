@@ -1,27 +1,26 @@
-//! A real cluster: processes of the built binary on loopback, real clients, real signals.
+//! End-to-end tests that run the built binary as a cluster of processes on loopback, with real
+//! clients and real signals.
 //!
-//! What the simulators cannot see is tested here: the command line, the listeners, the framing
-//! between processes, the client library's view, what `kill -9` leaves behind. Each test starts a
-//! cluster of its own on free ports, so tests run side by side.
+//! These tests cover the parts that the simulators cannot: the command line, the listeners, the
+//! framing between processes, compatibility with a client library, and the files left by `kill -9`.
+//! Each test starts its own cluster on free ports, so tests can run in parallel.
 //!
-//! `QUORATE_BINARY` names another binary to test than the one cargo has just built.
+//! Set `QUORATE_BINARY` to test a binary other than the one that cargo has just built.
 
-// Tests measure time and wait in threads of their own; a failing test may panic anywhere.
+// Tests may read clocks, sleep, spawn threads and panic, so the lints against these are disabled.
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, clippy::disallowed_macros)]
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-#[path = "cluster/answers.rs"]
-mod answers;
 #[path = "cluster/atomicity.rs"]
 mod atomicity;
+#[path = "cluster/audit.rs"]
+mod audit;
 #[path = "cluster/availability.rs"]
 mod availability;
 #[path = "cluster/binary.rs"]
 mod binary;
 #[path = "cluster/blocking.rs"]
 mod blocking;
-#[path = "cluster/boots.rs"]
-mod boots;
 #[path = "cluster/catchup.rs"]
 mod catchup;
 #[path = "cluster/chat.rs"]
@@ -34,8 +33,6 @@ mod client;
 mod clocks;
 #[path = "cluster/commands.rs"]
 mod commands;
-#[path = "cluster/count.rs"]
-mod count;
 #[path = "cluster/disks.rs"]
 mod disks;
 #[path = "cluster/durability.rs"]
@@ -51,20 +48,18 @@ mod failover;
 mod failpoints;
 #[path = "cluster/faults.rs"]
 mod faults;
-#[path = "cluster/figures.rs"]
-mod figures;
 #[path = "cluster/formation.rs"]
 mod formation;
 #[path = "cluster/harness.rs"]
 mod harness;
 #[path = "cluster/http.rs"]
 mod http;
+#[path = "cluster/info.rs"]
+mod info;
 #[path = "cluster/liveness.rs"]
 mod liveness;
 #[path = "cluster/load.rs"]
 mod load;
-#[path = "cluster/messages.rs"]
-mod messages;
 #[path = "cluster/operations.rs"]
 mod operations;
 #[path = "cluster/payloads.rs"]
@@ -73,6 +68,12 @@ mod payloads;
 mod peers;
 #[path = "cluster/pipelines.rs"]
 mod pipelines;
+#[path = "cluster/pubsub.rs"]
+mod pubsub;
+#[path = "cluster/reboots.rs"]
+mod reboots;
+#[path = "cluster/replies.rs"]
+mod replies;
 #[path = "cluster/resources.rs"]
 mod resources;
 #[path = "cluster/scan.rs"]
@@ -90,7 +91,7 @@ mod transactions;
 #[path = "cluster/wire.rs"]
 mod wire;
 
-/// Stands in the list of tests for those that are not there.
+/// Placeholder that reports the failpoint tests as ignored when they are not compiled in.
 #[cfg(not(feature = "failpoints"))]
 #[test]
 #[ignore = "compiled with --features failpoints only"]

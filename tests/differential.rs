@@ -1,17 +1,18 @@
-//! Quorate and a real redis-server, asked the same things: they answer the same bytes.
+//! Differential tests: Quorate and a real redis-server receive the same requests and must return
+//! the same bytes.
 //!
-//! A seed decides everything: which commands, which arguments (many of them odd), over which
-//! connection, in which table, in which protocol, how many at a time. Three nodes stand on one
-//! side, with a connection to each; one server on the other. Differences that are meant are listed
-//! in `differential/differences.rs`, each with its reason.
+//! A seed determines the commands, their arguments (many of them invalid), the connection, the
+//! table, the protocol version and the pipeline depth. One side is a three-node cluster with
+//! connections to every node, and the other is a single redis-server. `differential/differences.rs`
+//! lists the intentional differences and their reasons.
 //!
-//! `QUORATE_DIFFERENTIAL=100000` asks more, `QUORATE_DIFFERENTIAL_SEED=7` something else. A
-//! failure tells the seed and the shortest sequence that was found to show it.
+//! Set `QUORATE_DIFFERENTIAL=100000` to run more commands, or `QUORATE_DIFFERENTIAL_SEED=7` to
+//! change the seed. A failure prints the seed and the shortest reproducing sequence found.
 
-// Tests measure time and wait in threads of their own; a failing test may panic anywhere.
+// // Tests may read the clock, block their own threads and panic.
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, clippy::disallowed_macros)]
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-// The cluster tests use more of the harness than this one.
+// // Parts of the harness are used only by the cluster tests.
 #[allow(dead_code)]
 #[path = "cluster/harness.rs"]
 mod harness;
@@ -37,16 +38,17 @@ use generator::{Generator, Step};
 use sides::{Mismatch, Sides};
 use std::collections::BTreeSet;
 
-/// How many commands are compared unless somebody asks for more.
+/// The default number of commands to compare.
 const COMMANDS: usize = 20_000;
 
-/// How many commands run between two flushes: what led to a difference is among them.
+/// Commands per round. Both sides are flushed before each round, so one round is enough to
+/// reproduce a mismatch.
 const ROUND: usize = 1_000;
 
-/// How often a failing sequence is shortened and tried again.
-const SHORTENINGS: usize = 300;
+/// The maximum number of attempts to shrink a failing sequence.
+const SHRINK_ATTEMPTS_MAX: usize = 300;
 
-fn number(name: &str, default: usize) -> usize {
+fn env_number(name: &str, default: usize) -> usize {
     match std::env::var(name) {
         Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text} is no number")),
         Err(_) => default,
@@ -54,55 +56,59 @@ fn number(name: &str, default: usize) -> usize {
 }
 
 #[test]
-fn answers_what_redis_answers() {
+fn replies_match_redis() {
     if !Sides::can_start() {
         eprintln!("SKIPPED: redis-server is not installed, so there is nothing to compare with");
         return;
     }
-    compare(&mut Sides::start(), number("QUORATE_DIFFERENTIAL", COMMANDS));
+    compare(&mut Sides::start(), env_number("QUORATE_DIFFERENTIAL", COMMANDS));
 }
 
-/// Two servers of Redis differ in nothing, or a difference would say nothing about us; and they have
-/// an answer to most questions, or the answers would say little about them.
+/// Tests the test itself. Two Redis servers must agree, or a mismatch would not indicate a bug in
+/// Quorate. Most generated commands must also succeed, or the comparison would cover little more
+/// than error handling.
 #[test]
-fn redis_answers_what_redis_answers() {
-    /// Share of the replies to a command that are errors, in percent.
+fn two_redis_servers_agree() {
+    /// The maximum percentage of error replies per command.
     const ERRORS_MAX: usize = 40;
-    /// A command that was asked less often than this is not judged.
-    const ASKED_MIN: usize = 100;
+    /// The minimum number of requests before a command's error rate is checked.
+    const REQUESTS_MIN: usize = 100;
     if !Sides::can_start() {
         eprintln!("SKIPPED: redis-server is not installed");
         return;
     }
     let mut sides = Sides::start_two_redis();
-    compare(&mut sides, number("QUORATE_DIFFERENTIAL", COMMANDS));
-    let much = |(asked, refused): &(usize, usize)| {
-        *asked >= ASKED_MIN && refused * 100 > asked * ERRORS_MAX
+    compare(&mut sides, env_number("QUORATE_DIFFERENTIAL", COMMANDS));
+    let has_many_errors = |(asked, refused): &(usize, usize)| {
+        *asked >= REQUESTS_MIN && refused * 100 > asked * ERRORS_MAX
     };
     let of_types = |name: &str| {
-        let families = rows::FAMILIES[rows::OF_TYPES].iter();
+        let families = rows::FAMILIES[rows::DATA_TYPE_FAMILIES].iter();
         families.flat_map(|family| family.rows).any(|row| row.1 == name)
     };
-    let mostly: Vec<_> =
-        sides.tally.iter().filter(|(name, tally)| of_types(name) && much(tally)).collect();
+    let mostly: Vec<_> = sides
+        .counts
+        .iter()
+        .filter(|(name, tally)| of_types(name) && has_many_errors(tally))
+        .collect();
     assert!(mostly.is_empty(), "mostly errors (asked, refused): {mostly:?}");
 }
 
-/// Asks both sides so many commands.
+/// Sends at least `commands` random commands to both sides, and panics on a mismatch.
 fn compare(sides: &mut Sides, commands: usize) {
     compare_rounds(sides, commands, |generator| generator.round(ROUND));
 }
 
-/// The same, in rounds that are made so.
+/// Runs the comparison with rounds produced by `round`.
 fn compare_rounds(
     sides: &mut Sides,
     commands: usize,
     mut round: impl FnMut(&mut Generator) -> Vec<Step>,
 ) {
-    let seed = number("QUORATE_DIFFERENTIAL_SEED", 1) as u64;
-    // All differences of a run are worth more than the first one, to whoever has to mend them.
-    let wanted = number("QUORATE_DIFFERENTIAL_FINDINGS", 1);
-    let known = sides.known_to_both();
+    let seed = env_number("QUORATE_DIFFERENTIAL_SEED", 1) as u64;
+    // // Collecting several mismatches in one run saves time when fixing them.
+    let wanted = env_number("QUORATE_DIFFERENTIAL_FINDINGS", 1);
+    let known = sides.common_commands();
     let mut generator = Generator::new(seed, &known);
     let mut kinds = BTreeSet::new();
     let mut findings = Vec::new();
@@ -111,10 +117,10 @@ fn compare_rounds(
         let round = round(&mut generator);
         done += round.iter().map(|step| step.requests.len()).sum::<usize>();
         let Err(mismatch) = sides.run(&round) else { continue };
-        // The same command may differ in a hundred places: one is enough.
+        // // Report each kind of mismatch once, because one bug can cause hundreds.
         if kinds.insert(mismatch.kind()) {
-            let (steps, mismatch) = shorten(sides, round, mismatch);
-            findings.push(tell(&steps, &mismatch));
+            let (steps, mismatch) = shrink(sides, round, mismatch);
+            findings.push(format_mismatch(&steps, &mismatch));
         }
         if findings.len() >= wanted {
             break;
@@ -124,16 +130,17 @@ fn compare_rounds(
     assert!(found == 0, "seed {seed}: {found} unexplained differences in {done} commands\n{text}");
 }
 
-/// The shortest sequence found that still differs: what comes after the difference goes at once,
-/// then halves, quarters and so on of what comes before, down to single steps.
-fn shorten(sides: &mut Sides, round: Vec<Step>, first: Mismatch) -> (Vec<Step>, Mismatch) {
+/// Shrinks a failing round to the shortest sequence found that still mismatches. First drops the
+/// steps after the mismatch, then tries to remove halves, quarters and so on of the earlier steps,
+/// down to single steps.
+fn shrink(sides: &mut Sides, round: Vec<Step>, first: Mismatch) -> (Vec<Step>, Mismatch) {
     let mut steps = round;
     steps.truncate(first.sent + 1);
     if first.sent == first.step {
         steps[first.step].requests.truncate(first.nth + 1);
     }
     let mut last = first;
-    // If it needs no pipeline, it is easier to read and to shorten without.
+    // // If the mismatch reproduces without pipelining, the sequence is easier to read and shrink.
     let apart = steps.iter().flat_map(|step| {
         let alone = |request: &Vec<_>| Step { requests: vec![request.clone()], ..*step };
         step.requests.iter().map(alone)
@@ -146,9 +153,9 @@ fn shorten(sides: &mut Sides, round: Vec<Step>, first: Mismatch) -> (Vec<Step>, 
         steps.truncate(last.sent + 1);
     }
     let (mut piece, mut tries) = (steps.len() / 2, 0);
-    while piece > 0 && tries < SHORTENINGS {
+    while piece > 0 && tries < SHRINK_ATTEMPTS_MAX {
         let mut at = 0;
-        while at + 1 < steps.len() && tries < SHORTENINGS {
+        while at + 1 < steps.len() && tries < SHRINK_ATTEMPTS_MAX {
             tries += 1;
             let end = (at + piece).min(steps.len() - 1);
             let mut fewer = steps.clone();
@@ -166,7 +173,7 @@ fn shorten(sides: &mut Sides, round: Vec<Step>, first: Mismatch) -> (Vec<Step>, 
     (steps, last)
 }
 
-fn tell(steps: &[Step], mismatch: &Mismatch) -> String {
+fn format_mismatch(steps: &[Step], mismatch: &Mismatch) -> String {
     let mut text = String::new();
     for step in steps {
         for request in &step.requests {
@@ -181,7 +188,7 @@ fn tell(steps: &[Step], mismatch: &Mismatch) -> String {
 }
 
 #[test]
-fn the_generator_repeats_itself() {
+fn generator_is_deterministic() {
     let known: BTreeSet<String> = generator::names().collect();
     let rounds = |seed| {
         let mut generator = Generator::new(seed, &known);

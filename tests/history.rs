@@ -1,21 +1,22 @@
-//! Histories of real clients against a real cluster, judged by checkers that know nothing of it.
+//! Records client histories against a real cluster and verifies them with black-box checkers.
 //!
-//! Threads talk to three processes through all nodes and write down what they asked, when, and
-//! what they were told. Whether that can have happened one command after the other, each at some
-//! moment between its call and its return, is then a question about the record alone:
+//! Client threads connect to all nodes of a three-process cluster and record each request, its
+//! reply and their times. A checker then decides, from the history alone, whether the commands
+//! could have run one at a time, each at some instant between its call and its return.
 //!
-//! - `registers`: values, counters, multi-key commands and transactions, judged by a published
-//!   checker and by one of our own (`checker`) that also manages long histories;
-//! - `blocking`: blocking pops and stream reads, judged by `checker`;
-//! - `appends`: lists that only grow, judged by a search for cycles (`cycles`), as Elle does;
-//! - `collections`: queues (`jobs`), sets and scores (`members`), streams with consumer groups
-//!   (`workers`), of which each element is accounted for;
-//! - `bank`: a sum that must not change; `contention`: who waits how long for eight keys.
+//! - `registers`: values, counters, multi-key commands and transactions. Verified by Stateright's
+//!   linearizability tester and by our own `checker`, which also handles long histories.
+//! - `blocking`: blocking pops and stream reads, verified by `checker`.
+//! - `appends`: append-only lists, verified by Elle-style cycle detection (`cycles`).
+//! - `collections`: accounts for every element of queues (`jobs`), sets and scores (`members`), and
+//!   streams with consumer groups (`workers`).
+//! - `bank`: transfers that must preserve the total balance.
+//! - `contention`: latency and fairness when all clients use the same eight keys.
 //!
-//! Nodes are paused, resumed and killed meanwhile. Where tables have one copy in memory a killed
-//! node takes its keys along, so there the record is about the keys of the others.
+//! Nodes are paused, resumed and killed during the tests. Killing a node loses its keys in
+//! unreplicated in-memory tables, so those histories use only keys on the surviving nodes.
 
-// Tests measure time and wait in threads of their own; a failing test may panic anywhere.
+// // Tests may read the clock, block their own threads and panic.
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, clippy::disallowed_macros)]
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -33,9 +34,9 @@ mod collections;
 mod contention;
 #[path = "history/cycles.rs"]
 mod cycles;
-#[path = "history/dice.rs"]
-mod dice;
-// It serves the tests of the cluster first; not all of it is of use here.
+#[path = "history/rng.rs"]
+mod rng;
+// // Parts of the harness are used only by the cluster tests.
 #[allow(dead_code)]
 #[path = "cluster/harness.rs"]
 mod harness;

@@ -88,9 +88,9 @@ const IO_PATHS: &[(&str, &[&str])] = &[
 
 /// Files and directories that are compiled for tests only, in addition to every `tests.rs`.
 const TEST_SOURCES: &[&str] = &[
-    "crates/cluster/src/link/scripts",
+    "crates/cluster/src/link/golden",
     "crates/consensus/src/simulation",
-    "crates/partition/src/scripts",
+    "crates/partition/src/golden",
     "crates/sim",
     "crates/testkit",
     "crates/tools/src/admin/fake",
@@ -109,7 +109,7 @@ struct Source {
 }
 
 /// Descriptions of broken rules, each with its location.
-type Broken = Vec<String>;
+type Violations = Vec<String>;
 
 #[test]
 fn the_sources_are_tidy() {
@@ -157,22 +157,22 @@ fn manifests_inherit_from_the_workspace_and_keep_cores_pure() {
 }
 
 #[track_caller]
-fn assert_none(broken: Broken) {
+fn assert_none(broken: Violations) {
     assert!(broken.is_empty(), "{} violations:\n{}", broken.len(), broken.join("\n"));
 }
 
 fn is_test(source: &Source) -> bool {
     source.path.ends_with("/tests.rs")
-        || TEST_SOURCES.iter().any(|place| lies_in(&source.path, place))
+        || TEST_SOURCES.iter().any(|place| is_under(&source.path, place))
 }
 
-/// Returns `txn` for `crates/txn/src/share.rs`, and the whole path for a file outside `crates/`.
+/// Returns `txn` for `crates/txn/src/prepared_part.rs`, and the whole path for a file outside `crates/`.
 fn crate_of(path: &str) -> &str {
     path.strip_prefix("crates/").and_then(|rest| rest.split('/').next()).unwrap_or(path)
 }
 
-/// Types that are declared twice. What is declared inside a function is its own affair.
-fn check_names(sources: &[Source]) -> Broken {
+/// Reports type names that are declared twice. Types declared inside a function are ignored.
+fn check_names(sources: &[Source]) -> Violations {
     let mut declared: BTreeMap<String, String> = BTreeMap::new();
     let mut broken = Vec::new();
     for source in sources {
@@ -182,7 +182,7 @@ fn check_names(sources: &[Source]) -> Broken {
             let kind = words
                 .iter()
                 .position(|word| ["struct", "enum", "trait", "type", "union"].contains(word));
-            // Nothing but its visibility stands before a declaration.
+            // // Only a visibility modifier may precede the keyword of a declaration.
             let Some(kind) = kind.filter(|kind| {
                 words[..*kind].iter().all(|word| word.starts_with("pub") || word.ends_with(')'))
             }) else {
@@ -226,7 +226,7 @@ fn is_on_map(path: &str, map: &str) -> bool {
     child == "lib" || !lists_files || children.iter().any(lists_child)
 }
 
-fn check(source: &Source) -> Broken {
+fn check(source: &Source) -> Violations {
     let mut broken = check_words(source);
     if !source.path.ends_with("/tests.rs") {
         broken.extend(check_docs(source));
@@ -239,8 +239,8 @@ fn check(source: &Source) -> Broken {
     broken
 }
 
-fn check_layers(source: &Source, code: &str) -> Broken {
-    let is_here = |layer: &&str| lies_in(&source.path, &format!("src/{layer}"));
+fn check_layers(source: &Source, code: &str) -> Violations {
+    let is_here = |layer: &&str| is_under(&source.path, &format!("src/{layer}"));
     let Some(own) = LAYERS.iter().position(is_here) else { return Vec::new() };
     let mut broken = Vec::new();
     for (line, used) in modules_used(&source.path, code) {
@@ -258,8 +258,8 @@ fn modules_used(path: &str, code: &str) -> Vec<(usize, String)> {
     let up = "super::".repeat(depth);
     let mut named = Vec::new();
     for root in ["crate::", up.as_str()] {
-        for at in places(code, root) {
-            // A longer chain of `super::` is the same place seen again.
+        for at in find_offsets(code, root) {
+            // // Skip a match in the middle of a longer `super::` chain, which was already counted.
             if root == up && code[..at].ends_with("super::") {
                 continue;
             }
@@ -271,7 +271,7 @@ fn modules_used(path: &str, code: &str) -> Vec<(usize, String)> {
     named
 }
 
-/// The first segment of a path, or those of every path of a group.
+/// Returns the first segment of a path, or of each path in a `{...}` group.
 fn first_names(rest: &str) -> Vec<String> {
     let Some(group) = rest.strip_prefix('{') else {
         return vec![identifier(rest)];
@@ -294,11 +294,11 @@ fn first_names(rest: &str) -> Vec<String> {
     names
 }
 
-fn check_io(source: &Source, code: &str) -> Broken {
+fn check_io(source: &Source, code: &str) -> Violations {
     let mut broken = Vec::new();
     for (path, allowed) in IO_PATHS {
-        if !allowed.iter().any(|place| lies_in(&source.path, place)) {
-            for at in path_named(code, path) {
+        if !allowed.iter().any(|place| is_under(&source.path, place)) {
+            for at in find_path_uses(code, path) {
                 let (line, allowed) = (line_of(code, at), allowed.join(", "));
                 broken
                     .push(format!("{}:{line}: `{path}` is allowed only in {allowed}", source.path));
@@ -308,19 +308,20 @@ fn check_io(source: &Source, code: &str) -> Broken {
     broken
 }
 
-/// Whether a file is `place.rs` or lies in the folder `place`.
-fn lies_in(path: &str, place: &str) -> bool {
+/// Returns whether `path` is `place.rs` or is inside the directory `place`.
+fn is_under(path: &str, place: &str) -> bool {
     path.strip_prefix(place).is_some_and(|rest| rest == ".rs" || rest.starts_with('/'))
 }
 
-/// Where a path is named, in full or as a group: `std::sync::{Arc, Mutex}`.
-fn path_named(code: &str, path: &str) -> Vec<usize> {
-    let full = places(code, path);
+/// Returns the offsets at which `code` uses `path`, either in full or in a group such as
+/// `std::sync::{Arc, Mutex}`.
+fn find_path_uses(code: &str, path: &str) -> Vec<usize> {
+    let full = find_offsets(code, path);
     let mut found: Vec<usize> =
         full.into_iter().filter(|at| !code[at + path.len()..].starts_with(is_word)).collect();
     let (parent, name) = path.rsplit_once("::").expect("a path of two names at least");
     let group = format!("{parent}::{{");
-    for at in places(code, &group) {
+    for at in find_offsets(code, &group) {
         if first_names(&code[at + parent.len() + 2..]).iter().any(|first| first == name) {
             found.push(at);
         }
@@ -328,7 +329,7 @@ fn path_named(code: &str, path: &str) -> Vec<usize> {
     found
 }
 
-fn check_words(source: &Source) -> Broken {
+fn check_words(source: &Source) -> Violations {
     let mut broken = Vec::new();
     for (number, line) in (1..).zip(source.text.lines()) {
         for word in WORDS.iter().filter(|word| line.contains(**word)) {
@@ -338,8 +339,8 @@ fn check_words(source: &Source) -> Broken {
     broken
 }
 
-/// Every file begins with what it is about.
-fn check_docs(source: &Source) -> Broken {
+/// Checks that a file starts with a module doc and is not named `mod.rs`.
+fn check_docs(source: &Source) -> Violations {
     let mut broken = Vec::new();
     if source.path.ends_with("/mod.rs") {
         broken.push(format!("{}: `foo.rs` beside `foo/`, not `foo/mod.rs`", source.path));
@@ -353,7 +354,7 @@ fn check_docs(source: &Source) -> Broken {
 
 /// Checks that a package inherits its version, dependencies and lints, and that a core has no
 /// dependency in [`NOT_FOR_CORES`].
-fn check_manifest(manifest: &Source) -> Broken {
+fn check_manifest(manifest: &Source) -> Violations {
     let Source { path, text } = manifest;
     let mut broken = Vec::new();
     for inherited in ["\nversion.workspace = true\n", "\n[lints]\nworkspace = true\n"] {
@@ -378,8 +379,8 @@ fn check_manifest(manifest: &Source) -> Broken {
     broken
 }
 
-/// Where `text` stands in `code` with no identifier running into it from the left.
-fn places(code: &str, text: &str) -> Vec<usize> {
+/// Returns the offsets of `text` in `code`, except matches that start inside an identifier.
+fn find_offsets(code: &str, text: &str) -> Vec<usize> {
     let found = code.match_indices(text).map(|(at, _)| at);
     found.filter(|at| !code[..*at].ends_with(is_word)).collect()
 }
@@ -396,7 +397,7 @@ fn line_of(code: &str, at: usize) -> usize {
     code[..at].matches('\n').count() + 1
 }
 
-/// The code with comments and the insides of literals blanked, lines kept.
+/// Replaces comments and literals with spaces, preserving line numbers.
 fn without_text(source: &str) -> String {
     let chars: Vec<char> = source.chars().collect();
     let mut out = String::with_capacity(source.len());
@@ -414,7 +415,7 @@ fn without_text(source: &str) -> String {
     out
 }
 
-/// Where the comment or literal that begins at `at` ends; `at` itself when none begins there.
+/// Returns the end of the comment or literal that starts at `at`, or `at` if none starts there.
 fn text_end(chars: &[char], at: usize) -> usize {
     let next = |n: usize| chars.get(at + n).copied().unwrap_or('\0');
     let until = |from: usize, stop: &dyn Fn(usize) -> bool| {
@@ -433,7 +434,7 @@ fn text_end(chars: &[char], at: usize) -> usize {
                 |n: usize| chars[n] == '"' && (1..=hashes).all(|k| chars.get(n + k) == Some(&'#'));
             (until(at + 2 + hashes, &closes) + 1 + hashes).min(chars.len())
         }
-        // A character, not a lifetime.
+        // // A character literal, as opposed to a lifetime.
         '\'' if next(1) == '\\' => until(at + 3, &|n| chars[n] == '\'') + 1,
         '\'' if next(2) == '\'' => at + 3,
         _ => at,
@@ -457,7 +458,7 @@ fn string_end(chars: &[char], at: usize) -> usize {
     chars.len()
 }
 
-/// Block comments nest.
+/// Returns the end of the block comment that starts at `at`, allowing for nested comments.
 fn block_comment_end(chars: &[char], at: usize) -> usize {
     let (mut n, mut depth) = (at, 0);
     while n < chars.len() {
@@ -473,7 +474,7 @@ fn block_comment_end(chars: &[char], at: usize) -> usize {
     chars.len()
 }
 
-/// The code with every item under a `#[cfg(test)]` blanked, lines kept.
+/// Replaces test-only items with spaces, preserving line numbers.
 fn without_tests(code: &str) -> String {
     let mut out = code.to_owned();
     while let Some(at) = TEST_ONLY.iter().filter_map(|attribute| out.find(attribute)).min() {
@@ -485,10 +486,12 @@ fn without_tests(code: &str) -> String {
     out
 }
 
-/// How test-only items are marked. Literals are blanked by now: features cannot be told apart.
+/// Attributes that mark test-only items. Literals are already blanked, so feature names cannot be
+/// matched.
 const TEST_ONLY: &[&str] = &["#[cfg(test)]", "#[test]", "#[cfg(all(test,"];
 
-/// Where the item with the attribute at `at` ends: its `;`, or the `}` of its first `{`.
+/// Returns the end of the item whose attribute starts at `at`: just past its `;`, or past the `}`
+/// that closes its first `{`.
 fn item_end(code: &str, at: usize) -> usize {
     let body = at + code[at..].find(']').map_or(0, |n| n + 1);
     let mut depth = 0;
@@ -541,57 +544,81 @@ fn read_files(directory: &str, suffix: &str) -> Vec<Source> {
     sources
 }
 
-/// The rules themselves are tested: each is broken on purpose, in a source made up for it.
+/// Tests of the checks themselves. Each test breaks a rule in a synthetic source file.
 mod planted {
     use super::*;
 
-    fn broken(path: &str, code: &str) -> Broken {
+    fn broken(path: &str, code: &str) -> Violations {
         let text = format!("//! A source made up for a test.\n{code}\n");
         check(&Source { path: path.to_owned(), text })
     }
 
     #[track_caller]
-    fn caught(path: &str, code: &str, complaint: &str) {
+    fn assert_violation(path: &str, code: &str, message: &str) {
         let broken = broken(path, code);
         assert!(
-            broken.len() == 1 && broken[0].starts_with(path) && broken[0].contains(complaint),
+            broken.len() == 1 && broken[0].starts_with(path) && broken[0].contains(message),
             "{code:?} in {path}: {broken:?}"
         );
     }
 
     #[track_caller]
-    fn passes(path: &str, code: &str) {
+    fn assert_clean(path: &str, code: &str) {
         assert_eq!(broken(path, code), Vec::<String>::new(), "{code:?} in {path}");
     }
 
     #[test]
-    fn a_lower_layer_uses_a_higher_one() {
-        caught("src/net/listen.rs", "use crate::actors;", "must not use `actors`");
-        caught("src/net.rs", "fn f() { crate::cli::run(); }", "must not use `cli`");
-        caught("src/net/a/b.rs", "use crate::{metrics::{x, y}, actors};", "must not use `actors`");
-        caught("src/actors/node.rs", "use super::super::cli::run;", "must not use `cli`");
-        passes("src/actors/node.rs", "use crate::{metrics, net};\nuse super::book;");
+    fn lower_layer_must_not_use_higher_layer() {
+        assert_violation("src/net/listen.rs", "use crate::actors;", "must not use `actors`");
+        assert_violation("src/net.rs", "fn f() { crate::cli::run(); }", "must not use `cli`");
+        assert_violation(
+            "src/net/a/b.rs",
+            "use crate::{metrics::{x, y}, actors};",
+            "must not use `actors`",
+        );
+        assert_violation("src/actors/node.rs", "use super::super::cli::run;", "must not use `cli`");
+        assert_clean("src/actors/node.rs", "use crate::{metrics, net};\nuse super::book;");
     }
 
     #[test]
-    fn io_outside_its_place() {
-        caught("src/actors/peer.rs", "use tokio::net::TcpStream;", "`tokio::net` is allowed only");
-        caught("src/actors/peer.rs", "use tokio::{net, time};", "`tokio::net` is allowed only");
-        caught("crates/txn/src/share.rs", "fn f() { std::fs::read(g()); }", "`std::fs`");
-        caught("crates/txn/src/share.rs", "use std::time::{Duration, SystemTime};", "SystemTime");
-        passes("crates/txn/src/share.rs", "use std::time::Duration;");
-        passes("crates/txn/src/share.rs", "#[cfg(test)]\nmod tests { use std::fs; }");
-        passes("crates/txn/src/tests.rs", "use std::fs;");
+    fn io_is_rejected_outside_allowed_modules() {
+        assert_violation(
+            "src/actors/peer.rs",
+            "use tokio::net::TcpStream;",
+            "`tokio::net` is allowed only",
+        );
+        assert_violation(
+            "src/actors/peer.rs",
+            "use tokio::{net, time};",
+            "`tokio::net` is allowed only",
+        );
+        assert_violation(
+            "crates/txn/src/prepared_part.rs",
+            "fn f() { std::fs::read(g()); }",
+            "`std::fs`",
+        );
+        assert_violation(
+            "crates/txn/src/prepared_part.rs",
+            "use std::time::{Duration, SystemTime};",
+            "SystemTime",
+        );
+        assert_clean("crates/txn/src/prepared_part.rs", "use std::time::Duration;");
+        assert_clean("crates/txn/src/prepared_part.rs", "#[cfg(test)]\nmod tests { use std::fs; }");
+        assert_clean("crates/txn/src/tests.rs", "use std::fs;");
     }
 
     #[test]
-    fn code_after_the_tests_is_seen() {
-        caught(
+    fn code_after_test_items_is_checked() {
+        assert_violation(
             "src/net/frame.rs",
             "#[cfg(test)]\nmod tests { fn a() { std::fs::b(); } }\nfn f() { std::fs::g() }",
             ".rs:4:",
         );
-        caught("src/net/frame.rs", "#[cfg(test)]\nuse a::b;\nfn f() { std::fs::g() }", ".rs:4:");
+        assert_violation(
+            "src/net/frame.rs",
+            "#[cfg(test)]\nuse a::b;\nfn f() { std::fs::g() }",
+            ".rs:4:",
+        );
     }
 
     #[test]
@@ -613,7 +640,7 @@ mod planted {
     }
 
     #[test]
-    fn a_name_for_two_types() {
+    fn duplicate_type_name_is_rejected() {
         let source = |path: &str, text: &str| Source { path: path.into(), text: text.into() };
         let one = source("src/txn/lock_queue.rs", "pub(super) struct Place<'a>(u8);\nenum Own {}");
         let other = source("src/store/item.rs", "#[derive(Debug)]\npub enum Place {\n}\n");
@@ -623,7 +650,7 @@ mod planted {
     }
 
     #[test]
-    fn a_file_that_is_not_on_the_map() {
+    fn file_missing_from_map_is_rejected() {
         let map = "src/main.rs  starts\nsrc/net/  bytes\nsrc/actors/  mailboxes\n  peer.rs  links\n\
                    crates/txn/  commits\n  protocol.rs  messages\n";
         for known in ["src/main.rs", "src/net.rs", "src/net/frame.rs", "src/actors/peer/a.rs"] {
@@ -640,13 +667,13 @@ mod planted {
     }
 
     #[test]
-    fn words_of_unfinished_work() {
-        caught("src/net/frame.rs", "// TODO: more", "the word `TODO`");
-        caught("src/net/frame.rs", "// see /work/elsewhere", "the word `/work/`");
+    fn forbidden_words_are_rejected() {
+        assert_violation("src/net/frame.rs", "// TODO: more", "the word `TODO`");
+        assert_violation("src/net/frame.rs", "// see /work/elsewhere", "the word `/work/`");
     }
 
     #[test]
-    fn a_file_without_its_purpose() {
+    fn missing_module_doc_and_mod_rs_are_rejected() {
         let source = |path: &str, text: &str| Source { path: path.into(), text: text.into() };
         let missing = check(&source("src/net/frame.rs", "use std::fmt;\n"));
         assert!(missing.len() == 1 && missing[0].contains("its purpose"), "{missing:?}");
@@ -655,7 +682,7 @@ mod planted {
     }
 
     #[test]
-    fn a_manifest_with_its_own_versions_or_an_impure_dependency() {
+    fn manifest_must_inherit_versions_and_keep_cores_pure() {
         let broken = |name: &str, rest: &str| {
             let text = format!("[package]\nversion.workspace = true\n{rest}\n");
             check_manifest(&Source { path: format!("crates/{name}/Cargo.toml"), text }).len()

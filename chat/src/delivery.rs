@@ -1,128 +1,136 @@
-//! Who hears what of a room, and in which order: a pure core.
+//! Decides which clients receive which room events, and in what order. This is a state machine
+//! without I/O.
 //!
-//! A room's stream in the cluster is the truth. A *bell* (a pub/sub message without content) only says that there is
-//! something to read; then the server reads on from where it stopped, and all clients get the same
-//! messages in the same order. So a bell that is lost or doubled loses and doubles nothing.
+//! A room's streams in the cluster are the source of truth. A *notification* is an empty pub/sub
+//! message that only signals new entries. The server then reads from its last position, so all
+//! clients receive the same messages in the same order. A lost or duplicated notification never
+//! loses or duplicates a message.
 //!
-//! A client that comes says what it has. It is *behind* until it was given the rest, and what others hear
-//! meanwhile is held for it. Messages and changes are read in one step, so whoever left the room before a message was
-//! stored is seen to have left before it is delivered.
+//! A subscribing client states its position. It is *catching up* until it has received everything
+//! after that position, and live events are buffered for it in the meantime. Messages and changes
+//! are read atomically, so if a user left before a message was stored, the server sees the
+//! departure before it delivers the message.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// A client's connection.
+/// The ID of a client's connection.
 pub(crate) type SocketId = u64;
 
-/// Things that are held for a client that is behind, before it is asked for anew.
-const HELD_MAX: usize = 400;
+/// The maximum number of events buffered for a client that is catching up. Beyond that, the buffer
+/// is dropped and the events are read again.
+const BUFFERED_MAX: usize = 400;
 
-/// How far somebody is: the number of the last message, and of the last change.
+/// A position in a room's two streams.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Place {
-    /// The last message.
+pub(crate) struct RoomPosition {
+    /// The number of the last message.
     pub log: u64,
-    /// The last change.
+    /// The number of the last change.
     pub changes: u64,
 }
 
-impl Place {
-    fn advance(&mut self, to: Place) {
-        *self = Place { log: self.log.max(to.log), changes: self.changes.max(to.changes) };
+impl RoomPosition {
+    fn advance(&mut self, to: RoomPosition) {
+        *self = RoomPosition { log: self.log.max(to.log), changes: self.changes.max(to.changes) };
     }
 }
 
-/// A message or a change as clients get it.
+/// A message or change, encoded for clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Item<F> {
-    /// Its number among its kind, and 0 for the other one.
-    pub place: Place,
-    /// What clients get.
+    /// The item's number in its own stream, and 0 for the other stream.
+    pub place: RoomPosition,
+    /// The frame to send to clients.
     pub frame: F,
 }
 
-/// What was read of a room.
+/// The result of one read of a room's streams.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Reading<F> {
-    /// Messages by their numbers, then changes by theirs.
+pub(crate) struct RoomRead<F> {
+    /// The messages in order, followed by the changes in order.
     pub items: Vec<Item<F>>,
-    /// Who has left since the last reading.
+    /// The users that left the room in the range of changes that was read.
     pub left: BTreeSet<String>,
-    /// Who is in the room, at a moment after its messages were read. That is looked up when there was more than a
-    /// reading holds, for then `left` may lack somebody.
+    /// The room's members, fetched after the messages. Present only if the read of the changes was
+    /// truncated, because `left` may then be incomplete.
     pub members: Option<BTreeSet<String>>,
-    /// Messages that were deleted since: they may have been read here before, and are held for somebody.
+    /// The numbers of the messages deleted in this range. Such a message may have been read earlier
+    /// and still be buffered for a client.
     pub deleted: BTreeSet<u64>,
-    /// There is more to read.
+    /// Whether the read hit its limit, so that more entries may follow.
     pub more: bool,
 }
 
-impl<F> Reading<F> {
-    /// Whether a user may have been outside when a message of this reading was stored.
-    fn lacks(&self, user: &str) -> bool {
+impl<F> RoomRead<F> {
+    /// Returns whether `user` may not have been a member when one of these messages was stored.
+    fn may_have_left(&self, user: &str) -> bool {
         let is_member = |members: &BTreeSet<String>| members.contains(user);
         self.left.contains(user) || !self.members.as_ref().is_none_or(is_member)
     }
 }
 
-/// What is to be done. A ticket comes back with the outcome: one that is out of date changes nothing.
+/// An action for the caller to perform. The caller passes the ticket back with the result, and
+/// results with a stale ticket are ignored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Effect<F> {
-    /// Hear the bells of a room; once they are heard, look where the room is ([`Deliveries::begin`]).
+    /// Subscribe to the room's notifications, then fetch its current position and call
+    /// [`Deliveries::begin`].
     Begin(Rc<str>, Ticket),
-    /// Hear them no more.
+    /// Unsubscribe from the room's notifications.
     End(Rc<str>),
-    /// Read what there is behind a place.
-    Read(Rc<str>, Ticket, Place),
-    /// Read what a client lacks, if it is a member at that moment.
-    CatchUp(Rc<str>, SocketId, Ticket, Place),
-    /// Give this to a client.
+    /// Read the room's entries after a position.
+    Read(Rc<str>, Ticket, RoomPosition),
+    /// Read the entries after a client's position, and check its membership in the same
+    /// transaction.
+    CatchUp(Rc<str>, SocketId, Ticket, RoomPosition),
+    /// Send a frame to a client.
     Deliver(SocketId, F),
-    /// Tell a client that it is not in the room.
+    /// Notify a client that it is not a member of the room.
     Dismiss(Rc<str>, SocketId),
 }
 
-/// One of the things that are under way.
+/// The ID of an asynchronous operation, used to match its result.
 pub(crate) type Ticket = u64;
 
 #[derive(Debug)]
-struct Seat<F> {
+struct RoomSubscriber<F> {
     user: Rc<str>,
-    at: Place,
-    /// Set while the client is behind.
-    behind: Option<Behind<F>>,
+    at: RoomPosition,
+    /// The catch-up state. `None` once the client receives live events.
+    behind: Option<CatchUpState<F>>,
 }
 
 #[derive(Debug)]
-struct Behind<F> {
-    /// What it lacks is being read; none if the room has not begun.
+struct CatchUpState<F> {
+    /// The catch-up read in progress. `None` until the room's position is known.
     ticket: Option<Ticket>,
-    /// That is not what it needs any more: it is read again afterwards. So there is one reading at a time,
-    /// whatever a client asks for.
+    /// Whether the read in progress is outdated and must be repeated when it completes. This keeps
+    /// a client to one read at a time, however often it resubscribes.
     is_stale: bool,
-    /// Things that others were given meanwhile; none if there were too many.
+    /// The live events buffered during the catch-up. `None` if the buffer overflowed.
     held: Option<Vec<Item<F>>>,
 }
 
-impl<F> Behind<F> {
-    fn new(ticket: Option<Ticket>) -> Option<Behind<F>> {
-        Some(Behind { ticket, is_stale: false, held: Some(Vec::new()) })
+impl<F> CatchUpState<F> {
+    fn new(ticket: Option<Ticket>) -> Option<CatchUpState<F>> {
+        Some(CatchUpState { ticket, is_stale: false, held: Some(Vec::new()) })
     }
 }
 
 #[derive(Debug)]
 struct Room<F> {
-    /// How far it was read here; none before it has begun.
-    at: Option<Place>,
-    /// Set while it is read, or begins.
+    /// The position up to which this server has read. `None` until the subscription is established.
+    at: Option<RoomPosition>,
+    /// The read or initial subscription in progress, if any.
     reading: Option<Ticket>,
-    is_rung: bool,
-    /// Read since the last sweep.
+    is_notified: bool,
+    /// Whether the room has been read since the last sweep.
     is_fresh: bool,
-    seats: BTreeMap<SocketId, Seat<F>>,
+    subscribers: BTreeMap<SocketId, RoomSubscriber<F>>,
 }
 
-/// The rooms that clients of this server are in.
+/// The delivery state of all rooms to which this server's clients subscribe.
 #[derive(Debug)]
 pub(crate) struct Deliveries<F> {
     rooms: BTreeMap<Rc<str>, Room<F>>,
@@ -142,53 +150,54 @@ fn next(last: &mut Ticket) -> Ticket {
 }
 
 impl<F: Clone> Deliveries<F> {
-    /// A client wants to hear of a room, and says that it has all up to `at`.
+    /// Subscribes a client to a room. The client already has all events up to `at`.
     pub(crate) fn open(
         &mut self,
         name: &Rc<str>,
         socket: SocketId,
         user: &Rc<str>,
-        at: Place,
+        at: RoomPosition,
         effects: &mut Vec<Effect<F>>,
     ) {
         let last = &mut self.last_ticket;
         let room = self.rooms.entry(name.clone()).or_insert_with(|| {
             let ticket = next(last);
             effects.push(Effect::Begin(name.clone(), ticket));
-            let (is_rung, is_fresh, seats) = (false, true, BTreeMap::new());
-            Room { at: None, reading: Some(ticket), is_rung, is_fresh, seats }
+            let (is_notified, is_fresh, subscribers) = (false, true, BTreeMap::new());
+            Room { at: None, reading: Some(ticket), is_notified, is_fresh, subscribers }
         });
-        let fresh = || Seat { user: user.clone(), at, behind: Behind::new(None) };
-        let seat = room.seats.entry(socket).or_insert_with(fresh);
-        seat.at = at;
+        let fresh = || RoomSubscriber { user: user.clone(), at, behind: CatchUpState::new(None) };
+        let subscriber = room.subscribers.entry(socket).or_insert_with(fresh);
+        subscriber.at = at;
         if room.at.is_some() {
-            seat.fall_behind(name, socket, last, effects);
+            subscriber.start_catch_up(name, socket, last, effects);
         }
         self.of_socket.entry(socket).or_default().insert(name.clone());
     }
 
-    /// The bells of a room are heard, and it was here at a moment after that.
+    /// Completes `Effect::Begin`. `at` is the room's position, fetched after subscribing to its
+    /// notifications.
     pub(crate) fn begin(
         &mut self,
         name: &Rc<str>,
         ticket: Ticket,
-        at: Place,
+        at: RoomPosition,
         effects: &mut Vec<Effect<F>>,
     ) {
         let room = self.rooms.get_mut(name).filter(|room| room.reading == Some(ticket));
         let Some(room) = room else { return };
         (room.at, room.reading) = (Some(at), None);
-        for (socket, seat) in &mut room.seats {
+        for (socket, subscriber) in &mut room.subscribers {
             let ticket = next(&mut self.last_ticket);
-            seat.behind = Behind::new(Some(ticket));
-            effects.push(Effect::CatchUp(name.clone(), *socket, ticket, seat.at));
+            subscriber.behind = CatchUpState::new(Some(ticket));
+            effects.push(Effect::CatchUp(name.clone(), *socket, ticket, subscriber.at));
         }
-        if room.is_rung {
-            self.ring(name, effects);
+        if room.is_notified {
+            self.notify(name, effects);
         }
     }
 
-    /// A client hears no more of a room.
+    /// Unsubscribes a client from a room.
     pub(crate) fn close(&mut self, name: &Rc<str>, socket: SocketId, effects: &mut Vec<Effect<F>>) {
         if let Some(names) = self.of_socket.get_mut(&socket) {
             names.remove(name);
@@ -197,47 +206,48 @@ impl<F: Clone> Deliveries<F> {
             }
         }
         let Some(room) = self.rooms.get_mut(name) else { return };
-        room.seats.remove(&socket);
-        if room.seats.is_empty() {
+        room.subscribers.remove(&socket);
+        if room.subscribers.is_empty() {
             self.rooms.remove(name);
             effects.push(Effect::End(name.clone()));
         }
     }
 
-    /// A client has gone.
+    /// Unsubscribes a disconnected client from all its rooms.
     pub(crate) fn close_all(&mut self, socket: SocketId, effects: &mut Vec<Effect<F>>) {
         for name in self.of_socket.remove(&socket).unwrap_or_default() {
             self.close(&name, socket, effects);
         }
     }
 
-    /// How many rooms a client hears of.
+    /// Returns the number of rooms to which a client subscribes.
     pub(crate) fn count(&self, socket: SocketId) -> usize {
         self.of_socket.get(&socket).map_or(0, BTreeSet::len)
     }
 
-    /// Whether a client hears of a room.
+    /// Returns whether a client subscribes to a room.
     pub(crate) fn is_open(&self, name: &str, socket: SocketId) -> bool {
-        self.rooms.get(name).is_some_and(|room| room.seats.contains_key(&socket))
+        self.rooms.get(name).is_some_and(|room| room.subscribers.contains_key(&socket))
     }
 
-    /// Clients that hear of a room, but one.
+    /// Returns the room's caught-up subscribers, excluding the connections of `user`.
     pub(crate) fn others(&self, name: &str, user: &str) -> Vec<SocketId> {
-        let seats = self.rooms.get(name).map(|room| &room.seats);
-        let others = seats.into_iter().flatten().filter(|(_, seat)| {
-            // Who is behind may not be a member.
-            &*seat.user != user && seat.behind.is_none()
+        let subscribers = self.rooms.get(name).map(|room| &room.subscribers);
+        let others = subscribers.into_iter().flatten().filter(|(_, subscriber)| {
+            // A client that is catching up may not be a member.
+            &*subscriber.user != user && subscriber.behind.is_none()
         });
         others.map(|(socket, _)| *socket).collect()
     }
 
-    /// There may be something new in a room.
-    pub(crate) fn ring(&mut self, name: &str, effects: &mut Vec<Effect<F>>) {
+    /// Handles a notification: starts a read of the room, or schedules one to follow the operation
+    /// in progress.
+    pub(crate) fn notify(&mut self, name: &str, effects: &mut Vec<Effect<F>>) {
         let Some((name, _)) = self.rooms.get_key_value(name) else { return };
         let name = name.clone();
         let Some(room) = self.rooms.get_mut(&name) else { return };
         match room.at.filter(|_| room.reading.is_none()) {
-            None => room.is_rung = true,
+            None => room.is_notified = true,
             Some(at) => {
                 let ticket = next(&mut self.last_ticket);
                 room.reading = Some(ticket);
@@ -246,91 +256,101 @@ impl<F: Clone> Deliveries<F> {
         }
     }
 
-    /// The rooms that were not read since this was last called, or all, and where they are: a bell may have been lost.
-    pub(crate) fn stale(&mut self, all: bool) -> Vec<(Rc<str>, Place)> {
+    /// Returns the rooms to poll in case a notification was lost, with their positions. These are
+    /// the rooms not read since the previous call, or all rooms if `all` is set.
+    pub(crate) fn stale(&mut self, all: bool) -> Vec<(Rc<str>, RoomPosition)> {
         let is_stale = |room: &mut Room<F>| !std::mem::take(&mut room.is_fresh) || all;
         let stale = |(name, room): (&Rc<str>, &mut Room<F>)| {
-            // One that is being read is read once more if it has to be.
+            // Include rooms with a read in progress; they are read again if necessary.
             let at = room.at.filter(|_| is_stale(room))?;
             Some((name.clone(), at))
         };
         self.rooms.iter_mut().filter_map(stale).collect()
     }
 
-    /// A room was read; none if that failed, and it is to be read again.
+    /// Completes `Effect::Read` and delivers the entries. `reading` is `None` if the read failed,
+    /// in which case it is retried.
     pub(crate) fn read(
         &mut self,
         name: &Rc<str>,
         ticket: Ticket,
-        reading: Option<Reading<F>>,
+        reading: Option<RoomRead<F>>,
         effects: &mut Vec<Effect<F>>,
     ) {
         let room = self.rooms.get_mut(name).filter(|room| room.reading == Some(ticket));
         let Some(room) = room else { return };
         (room.reading, room.is_fresh) = (None, true);
         let is_again = reading.as_ref().is_none_or(|reading| reading.more);
-        let is_again = std::mem::take(&mut room.is_rung) || is_again;
-        let Some(reading) = reading else { return self.ring(name, effects) };
-        // Who has left hears nothing of this: it may have been said afterwards. If it has joined again, it is
-        // found to be a member.
-        for (socket, seat) in room.seats.iter_mut().filter(|(_, seat)| reading.lacks(&seat.user)) {
-            seat.fall_behind(name, *socket, &mut self.last_ticket, effects);
+        let is_again = std::mem::take(&mut room.is_notified) || is_again;
+        let Some(reading) = reading else { return self.notify(name, effects) };
+        // A user that has left must not receive these messages, which may be newer than the
+        // departure. Put such clients into catch-up, which rechecks membership in case the user has
+        // rejoined.
+        for (socket, subscriber) in room
+            .subscribers
+            .iter_mut()
+            .filter(|(_, subscriber)| reading.may_have_left(&subscriber.user))
+        {
+            subscriber.start_catch_up(name, *socket, &mut self.last_ticket, effects);
         }
         for item in &reading.items {
             if let Some(at) = &mut room.at {
                 at.advance(item.place);
             }
-            for (socket, seat) in &mut room.seats {
-                match &mut seat.behind {
-                    None => seat.give(*socket, item, effects),
-                    Some(Behind { held, .. }) => {
-                        held.take_if(|held| held.len() >= HELD_MAX);
+            for (socket, subscriber) in &mut room.subscribers {
+                match &mut subscriber.behind {
+                    None => subscriber.deliver(*socket, item, effects),
+                    Some(CatchUpState { held, .. }) => {
+                        held.take_if(|held| held.len() >= BUFFERED_MAX);
                         held.iter_mut().for_each(|held| held.push(item.clone()));
                     }
                 }
             }
         }
         if is_again {
-            self.ring(name, effects);
+            self.notify(name, effects);
         }
     }
 
-    /// What a client lacked was read; none if it is not a member of the room.
+    /// Completes `Effect::CatchUp`. `reading` is `None` if the client is not a member of the room.
     pub(crate) fn catch_up(
         &mut self,
         name: &Rc<str>,
         (socket, ticket): (SocketId, Ticket),
-        reading: Option<Reading<F>>,
+        reading: Option<RoomRead<F>>,
         effects: &mut Vec<Effect<F>>,
     ) {
-        let seat = self.rooms.get_mut(name).and_then(|room| room.seats.get_mut(&socket));
-        let is_due = |seat: &&mut Seat<F>| {
-            seat.behind.as_ref().is_some_and(|behind| behind.ticket == Some(ticket))
+        let subscriber =
+            self.rooms.get_mut(name).and_then(|room| room.subscribers.get_mut(&socket));
+        let is_due = |subscriber: &&mut RoomSubscriber<F>| {
+            subscriber.behind.as_ref().is_some_and(|behind| behind.ticket == Some(ticket))
         };
-        let Some(seat) = seat.filter(is_due) else { return };
-        if seat.behind.as_ref().is_some_and(|behind| behind.is_stale) {
-            seat.behind = None;
-            return seat.fall_behind(name, socket, &mut self.last_ticket, effects);
+        let Some(subscriber) = subscriber.filter(is_due) else { return };
+        if subscriber.behind.as_ref().is_some_and(|behind| behind.is_stale) {
+            subscriber.behind = None;
+            return subscriber.start_catch_up(name, socket, &mut self.last_ticket, effects);
         }
         let Some(reading) = reading else {
             effects.push(Effect::Dismiss(name.clone(), socket));
             return self.close(name, socket, effects);
         };
-        reading.items.iter().for_each(|item| seat.give(socket, item, effects));
-        let held = seat.behind.take().and_then(|behind| behind.held);
+        reading.items.iter().for_each(|item| subscriber.deliver(socket, item, effects));
+        let held = subscriber.behind.take().and_then(|behind| behind.held);
         match held.filter(|_| !reading.more) {
             Some(held) => {
                 let is_there = |item: &&Item<F>| !reading.deleted.contains(&item.place.log);
-                held.iter().filter(is_there).for_each(|item| seat.give(socket, item, effects));
+                held.iter()
+                    .filter(is_there)
+                    .for_each(|item| subscriber.deliver(socket, item, effects));
             }
-            None => seat.fall_behind(name, socket, &mut self.last_ticket, effects),
+            None => subscriber.start_catch_up(name, socket, &mut self.last_ticket, effects),
         }
     }
 }
 
-impl<F: Clone> Seat<F> {
-    /// The client lacks what is behind its place.
-    fn fall_behind(
+impl<F: Clone> RoomSubscriber<F> {
+    /// Starts a catch-up from the client's position, or marks the catch-up in progress as stale.
+    fn start_catch_up(
         &mut self,
         name: &Rc<str>,
         socket: SocketId,
@@ -343,14 +363,14 @@ impl<F: Clone> Seat<F> {
             }
             _ => {
                 let ticket = next(last);
-                self.behind = Behind::new(Some(ticket));
+                self.behind = CatchUpState::new(Some(ticket));
                 effects.push(Effect::CatchUp(name.clone(), socket, ticket, self.at));
             }
         }
     }
 
-    /// Gives a client what it does not have.
-    fn give(&mut self, socket: SocketId, item: &Item<F>, effects: &mut Vec<Effect<F>>) {
+    /// Delivers `item` unless the client already has it.
+    fn deliver(&mut self, socket: SocketId, item: &Item<F>, effects: &mut Vec<Effect<F>>) {
         if item.place.log > self.at.log || item.place.changes > self.at.changes {
             self.at.advance(item.place);
             effects.push(Effect::Deliver(socket, item.frame.clone()));

@@ -1,10 +1,12 @@
-//! The service over HTTP: a page, WebSockets, and each call as a request of its own (`openapi.json`).
+//! The HTTP interface: the web page, the WebSocket endpoint, and the REST API described in
+//! `openapi.json`.
 //!
-//! A request says who it is by a token in its head, and a WebSocket by its first call: a browser adds neither by itself,
-//! so a page of somebody else's cannot act for a user. WebSockets from pages that are not ours are refused all the same.
+//! An HTTP request authenticates with a bearer token, and a WebSocket with its first request.
+//! Browsers attach neither automatically, so another site's page cannot act on a user's behalf. As
+//! a second defence, WebSockets from unknown origins are rejected.
 
-use crate::calls::{Answer, Call, Problem};
 use crate::page;
+use crate::protocol::{Call, ChatError, ChatResponse};
 use axum::extract::rejection::JsonRejection;
 use axum::extract::ws::{WebSocket, WebSocketUpgrade};
 use axum::extract::{DefaultBodyLimit, FromRequestParts, Path, Query, Request, State};
@@ -22,79 +24,80 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-/// Bytes of a request's body, and of a client's frame.
+/// The maximum size of a request body or a client's WebSocket frame, in bytes.
 pub(crate) const FRAME_MAX: usize = 128 << 10;
 
-/// How long a request may take, its body included.
-const REQUEST_FOR: Duration = Duration::from_secs(30);
+/// The timeout for a request, including the time to read its body.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Bytes that a connection reads at once, and those it gathers before it writes.
+/// The sizes of a WebSocket's read and write buffers, in bytes.
 const READ_BYTES: usize = 2 << 10;
 const WRITE_BYTES: usize = 4 << 10;
 
-/// What has arrived, for the thread that serves.
+/// Work that an HTTP handler passes to the server's dispatch task.
 #[derive(Debug)]
-pub(crate) enum Arrival {
-    /// A request.
-    Call(Asker, Call, oneshot::Sender<Result<Answer, Problem>>),
-    /// A client that stays.
+pub(crate) enum ClientInput {
+    /// An HTTP request, with the channel for its response.
+    Call(ChatRequester, Call, oneshot::Sender<Result<ChatResponse, ChatError>>),
+    /// A new WebSocket connection.
     Socket(IpAddr, Box<WebSocket>),
 }
 
-/// Who sends a request.
+/// The sender of an HTTP request.
 #[derive(Debug)]
-pub(crate) struct Asker {
-    /// The token of a session.
+pub(crate) struct ChatRequester {
+    /// The session token, if one was presented.
     pub token: Option<String>,
-    /// The address.
+    /// The client's IP address.
     pub from: IpAddr,
 }
 
-impl<S: Sync> FromRequestParts<S> for Asker {
+impl<S: Sync> FromRequestParts<S> for ChatRequester {
     type Rejection = Infallible;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Asker, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<ChatRequester, Infallible> {
         let token = parts.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let token = token.and_then(|value| value.strip_prefix("Bearer ")).map(str::to_owned);
         let from = parts.extensions.get().copied().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-        Ok(Asker { token, from })
+        Ok(ChatRequester { token, from })
     }
 }
 
-/// Sees that each request ends, and that each refusal is a [`Problem`].
-async fn keep_order(request: Request, next: Next) -> Response {
-    let Ok(response) = timeout(REQUEST_FOR, next.run(request)).await else {
-        return Problem::unknown().into_response();
+/// Applies the request timeout, and converts the framework's plain-text rejections to a
+/// [`ChatError`].
+async fn timeout_and_map_errors(request: Request, next: Next) -> Response {
+    let Ok(response) = timeout(REQUEST_TIMEOUT, next.run(request)).await else {
+        return ChatError::unknown().into_response();
     };
     let kind = response.headers().get(header::CONTENT_TYPE);
     let is_text = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/plain"));
     match response.status() {
         status if status.is_client_error() && is_text => {
             let text = "the path, or something in it, is not what it should be: see /openapi.json";
-            Problem::of_status(status.as_u16(), text.into()).into_response()
+            ChatError::of_status(status.as_u16(), text.into()).into_response()
         }
         _ => response,
     }
 }
 
-/// What all handlers know.
+/// The state shared by all handlers.
 #[derive(Clone, Debug)]
-pub(crate) struct Gate {
-    /// Where they put what has arrived.
-    pub arrivals: mpsc::Sender<Arrival>,
-    /// Where pages of this service come from.
+pub(crate) struct ChatHttpState {
+    /// The queue to the dispatch task.
+    pub arrivals: mpsc::Sender<ClientInput>,
+    /// The origins of this service's pages.
     pub origins: watch::Receiver<Arc<Vec<String>>>,
 }
 
-impl IntoResponse for Problem {
+impl IntoResponse for ChatError {
     fn into_response(self) -> Response {
         let status = StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         (status, Json(self)).into_response()
     }
 }
 
-/// All paths.
-pub(crate) fn router(gate: Gate) -> Router {
+/// Builds the router with all paths.
+pub(crate) fn router(state: ChatHttpState) -> Router {
     Router::new()
         .route("/", get(home))
         .route("/health", get(async || "ok\n"))
@@ -114,10 +117,10 @@ pub(crate) fn router(gate: Gate) -> Router {
         .route("/api/rooms/{room}/messages", get(history).post(send))
         .route("/api/rooms/{room}/messages/{number}", put(edit).delete(remove))
         .route("/api/rooms/{room}/read", put(read))
-        .fallback(async || Problem::missing("there is no such path: see /openapi.json"))
+        .fallback(async || ChatError::missing("there is no such path: see /openapi.json"))
         .layer(DefaultBodyLimit::max(FRAME_MAX))
-        .layer(from_fn(keep_order))
-        .with_state(gate)
+        .layer(from_fn(timeout_and_map_errors))
+        .with_state(state)
 }
 
 async fn home() -> Response {
@@ -134,11 +137,12 @@ async fn description() -> Response {
     ([(header::CONTENT_TYPE, "application/json")], include_str!("openapi.json")).into_response()
 }
 
-/// Whether a page at `origin` may connect to a server that was called `host`.
-fn is_ours(origin: &str, host: &str, known: &[String]) -> bool {
+/// Returns whether a page from `origin` may connect. The origin must match the request's `host` or
+/// one of the `known` chat servers.
+fn is_allowed_origin(origin: &str, host: &str, known: &[String]) -> bool {
     let authority = |address: &str| {
         let address = address.split_once("://").map_or(address, |(_, rest)| rest);
-        // All names of this machine for itself.
+        // Treat all loopback names as equal.
         address.replace("localhost", "127.0.0.1").replace("[::1]", "127.0.0.1")
     };
     let origin = authority(origin);
@@ -146,16 +150,16 @@ fn is_ours(origin: &str, host: &str, known: &[String]) -> bool {
 }
 
 async fn upgrade(
-    State(gate): State<Gate>,
-    Asker { from, .. }: Asker,
+    State(state): State<ChatHttpState>,
+    ChatRequester { from, .. }: ChatRequester,
     head: HeaderMap,
     upgrade: WebSocketUpgrade,
 ) -> Response {
     let text = |name| head.get(name).and_then(|value| value.to_str().ok());
     let host = text(header::HOST).unwrap_or_default();
-    let is_strange = |origin: &str| !is_ours(origin, host, &gate.origins.borrow());
-    if text(header::ORIGIN).is_some_and(is_strange) {
-        return Problem::forbidden("pages of other sites may not connect here").into_response();
+    let is_foreign = |origin: &str| !is_allowed_origin(origin, host, &state.origins.borrow());
+    if text(header::ORIGIN).is_some_and(is_foreign) {
+        return ChatError::forbidden("pages of other sites may not connect here").into_response();
     }
     upgrade
         .max_message_size(FRAME_MAX)
@@ -163,27 +167,31 @@ async fn upgrade(
         .read_buffer_size(READ_BYTES)
         .write_buffer_size(WRITE_BYTES)
         .on_upgrade(async move |socket| {
-            // Without a server there is nobody to talk to.
-            let _ = gate.arrivals.send(Arrival::Socket(from, Box::new(socket))).await;
+            // If the server has stopped, the socket is simply dropped.
+            let _ = state.arrivals.send(ClientInput::Socket(from, Box::new(socket))).await;
         })
 }
 
-impl Gate {
-    async fn call(&self, asker: Asker, call: Call) -> Result<Json<Answer>, Problem> {
+impl ChatHttpState {
+    async fn call(
+        &self,
+        requester: ChatRequester,
+        call: Call,
+    ) -> Result<Json<ChatResponse>, ChatError> {
         let (reply, answer) = oneshot::channel();
-        let stopping = |_| Problem::busy("the server stops");
+        let stopping = |_| ChatError::busy("the server stops");
         self.arrivals
-            .try_send(Arrival::Call(asker, call, reply))
-            .map_err(|_| Problem::busy("too much is under way: it was not done"))?;
+            .try_send(ClientInput::Call(requester, call, reply))
+            .map_err(|_| ChatError::busy("too much is under way: it was not done"))?;
         answer.await.map_err(stopping)?.map(Json)
     }
 }
 
-type Outcome = Result<Json<Answer>, Problem>;
+type Outcome = Result<Json<ChatResponse>, ChatError>;
 type Body<T> = Result<Json<T>, JsonRejection>;
 
-fn body<T>(body: Body<T>) -> Result<T, Problem> {
-    body.map(|Json(body)| body).map_err(|refused| Problem::invalid(refused.body_text()))
+fn body<T>(body: Body<T>) -> Result<T, ChatError> {
+    body.map(|Json(body)| body).map_err(|refused| ChatError::invalid(refused.body_text()))
 }
 
 #[derive(Debug, Deserialize)]
@@ -192,18 +200,26 @@ struct Credentials {
     password: String,
 }
 
-async fn register(State(gate): State<Gate>, asker: Asker, sent: Body<Credentials>) -> Outcome {
+async fn register(
+    State(state): State<ChatHttpState>,
+    requester: ChatRequester,
+    sent: Body<Credentials>,
+) -> Outcome {
     let Credentials { name, password } = body(sent)?;
-    gate.call(asker, Call::Register { name, password }).await
+    state.call(requester, Call::Register { name, password }).await
 }
 
-async fn log_in(State(gate): State<Gate>, asker: Asker, sent: Body<Credentials>) -> Outcome {
+async fn log_in(
+    State(state): State<ChatHttpState>,
+    requester: ChatRequester,
+    sent: Body<Credentials>,
+) -> Outcome {
     let Credentials { name, password } = body(sent)?;
-    gate.call(asker, Call::LogIn { name, password }).await
+    state.call(requester, Call::LogIn { name, password }).await
 }
 
-async fn log_out(State(gate): State<Gate>, asker: Asker) -> Outcome {
-    gate.call(asker, Call::LogOut).await
+async fn log_out(State(state): State<ChatHttpState>, requester: ChatRequester) -> Outcome {
+    state.call(requester, Call::LogOut).await
 }
 
 #[derive(Debug, Deserialize)]
@@ -211,14 +227,18 @@ struct Password {
     password: String,
 }
 
-async fn close_account(State(gate): State<Gate>, asker: Asker, sent: Body<Password>) -> Outcome {
+async fn close_account(
+    State(state): State<ChatHttpState>,
+    requester: ChatRequester,
+    sent: Body<Password>,
+) -> Outcome {
     let Password { password } = body(sent)?;
-    gate.call(asker, Call::CloseAccount { password }).await
+    state.call(requester, Call::CloseAccount { password }).await
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Asked {
+struct QueryParameters {
     pattern: String,
     cursor: u64,
     before: Option<u64>,
@@ -226,73 +246,94 @@ struct Asked {
     limit: Option<u16>,
 }
 
-/// The query of a request. What it has beside these is ignored, as browsers and proxies add to it.
-fn query(uri: &Uri) -> Result<Asked, Problem> {
-    let asked = Query::<Asked>::try_from_uri(uri);
-    asked.map(|Query(asked)| asked).map_err(|refused| Problem::invalid(refused.body_text()))
+/// Parses the query string. Unknown parameters are ignored, because browsers and proxies add their
+/// own.
+fn query(uri: &Uri) -> Result<QueryParameters, ChatError> {
+    let asked = Query::<QueryParameters>::try_from_uri(uri);
+    asked.map(|Query(asked)| asked).map_err(|refused| ChatError::invalid(refused.body_text()))
 }
 
-async fn users(State(gate): State<Gate>, asker: Asker, uri: Uri) -> Outcome {
-    let Asked { pattern, cursor, .. } = query(&uri)?;
-    gate.call(asker, Call::Users { pattern, cursor }).await
+async fn users(State(state): State<ChatHttpState>, requester: ChatRequester, uri: Uri) -> Outcome {
+    let QueryParameters { pattern, cursor, .. } = query(&uri)?;
+    state.call(requester, Call::Users { pattern, cursor }).await
 }
 
-async fn servers(State(gate): State<Gate>, asker: Asker) -> Outcome {
-    gate.call(asker, Call::Servers).await
+async fn servers(State(state): State<ChatHttpState>, requester: ChatRequester) -> Outcome {
+    state.call(requester, Call::Servers).await
 }
 
-async fn mine(State(gate): State<Gate>, asker: Asker) -> Outcome {
-    gate.call(asker, Call::Mine).await
+async fn mine(State(state): State<ChatHttpState>, requester: ChatRequester) -> Outcome {
+    state.call(requester, Call::Mine).await
 }
 
-async fn direct(State(gate): State<Gate>, Path(with): Path<String>, asker: Asker) -> Outcome {
-    gate.call(asker, Call::Direct { with }).await
+async fn direct(
+    State(state): State<ChatHttpState>,
+    Path(with): Path<String>,
+    requester: ChatRequester,
+) -> Outcome {
+    state.call(requester, Call::Direct { with }).await
 }
 
-async fn rooms(State(gate): State<Gate>, asker: Asker, uri: Uri) -> Outcome {
-    gate.call(asker, Call::Rooms { pattern: query(&uri)?.pattern }).await
+async fn rooms(State(state): State<ChatHttpState>, requester: ChatRequester, uri: Uri) -> Outcome {
+    state.call(requester, Call::Rooms { pattern: query(&uri)?.pattern }).await
 }
 
-async fn create(State(gate): State<Gate>, Path(room): Path<String>, asker: Asker) -> Outcome {
-    gate.call(asker, Call::Create { room }).await
+async fn create(
+    State(state): State<ChatHttpState>,
+    Path(room): Path<String>,
+    requester: ChatRequester,
+) -> Outcome {
+    state.call(requester, Call::Create { room }).await
 }
 
-async fn members(State(gate): State<Gate>, Path(room): Path<String>, asker: Asker) -> Outcome {
-    gate.call(asker, Call::Members { room }).await
+async fn members(
+    State(state): State<ChatHttpState>,
+    Path(room): Path<String>,
+    requester: ChatRequester,
+) -> Outcome {
+    state.call(requester, Call::Members { room }).await
 }
 
-async fn join(State(gate): State<Gate>, Path(room): Path<String>, asker: Asker) -> Outcome {
-    gate.call(asker, Call::Join { room }).await
+async fn join(
+    State(state): State<ChatHttpState>,
+    Path(room): Path<String>,
+    requester: ChatRequester,
+) -> Outcome {
+    state.call(requester, Call::Join { room }).await
 }
 
-async fn leave(State(gate): State<Gate>, Path(room): Path<String>, asker: Asker) -> Outcome {
-    gate.call(asker, Call::Leave { room }).await
+async fn leave(
+    State(state): State<ChatHttpState>,
+    Path(room): Path<String>,
+    requester: ChatRequester,
+) -> Outcome {
+    state.call(requester, Call::Leave { room }).await
 }
 
 async fn history(
-    State(gate): State<Gate>,
+    State(state): State<ChatHttpState>,
     Path(room): Path<String>,
-    asker: Asker,
+    requester: ChatRequester,
     uri: Uri,
 ) -> Outcome {
-    let Asked { before, after, limit, .. } = query(&uri)?;
-    gate.call(asker, Call::History { room, before, after, limit }).await
+    let QueryParameters { before, after, limit, .. } = query(&uri)?;
+    state.call(requester, Call::History { room, before, after, limit }).await
 }
 
 #[derive(Debug, Deserialize)]
-struct Letter {
+struct SendBody {
     id: String,
     text: String,
 }
 
 async fn send(
-    State(gate): State<Gate>,
+    State(state): State<ChatHttpState>,
     Path(room): Path<String>,
-    asker: Asker,
-    sent: Body<Letter>,
+    requester: ChatRequester,
+    sent: Body<SendBody>,
 ) -> Outcome {
-    let Letter { id, text } = body(sent)?;
-    gate.call(asker, Call::Send { room, id, text }).await
+    let SendBody { id, text } = body(sent)?;
+    state.call(requester, Call::Send { room, id, text }).await
 }
 
 #[derive(Debug, Deserialize)]
@@ -301,21 +342,21 @@ struct Text {
 }
 
 async fn edit(
-    State(gate): State<Gate>,
+    State(state): State<ChatHttpState>,
     Path((room, number)): Path<(String, u64)>,
-    asker: Asker,
+    requester: ChatRequester,
     sent: Body<Text>,
 ) -> Outcome {
     let Text { text } = body(sent)?;
-    gate.call(asker, Call::Edit { room, number, text }).await
+    state.call(requester, Call::Edit { room, number, text }).await
 }
 
 async fn remove(
-    State(gate): State<Gate>,
+    State(state): State<ChatHttpState>,
     Path((room, number)): Path<(String, u64)>,
-    asker: Asker,
+    requester: ChatRequester,
 ) -> Outcome {
-    gate.call(asker, Call::Delete { room, number }).await
+    state.call(requester, Call::Delete { room, number }).await
 }
 
 #[derive(Debug, Deserialize)]
@@ -324,13 +365,13 @@ struct Number {
 }
 
 async fn read(
-    State(gate): State<Gate>,
+    State(state): State<ChatHttpState>,
     Path(room): Path<String>,
-    asker: Asker,
+    requester: ChatRequester,
     sent: Body<Number>,
 ) -> Outcome {
     let Number { number } = body(sent)?;
-    gate.call(asker, Call::Read { room, number }).await
+    state.call(requester, Call::Read { room, number }).await
 }
 
 #[cfg(test)]
@@ -350,7 +391,7 @@ mod tests {
             ("https://chat.example.evil.example", false),
             ("null", false),
         ] {
-            assert_eq!(is_ours(origin, "localhost:8080", &known), is_allowed, "{origin}");
+            assert_eq!(is_allowed_origin(origin, "localhost:8080", &known), is_allowed, "{origin}");
         }
     }
 }

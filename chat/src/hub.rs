@@ -1,10 +1,11 @@
-//! The clients that are connected to this server: what they hear, and whether they are still welcome.
+//! This server's connected clients: delivers room events to them, maintains their presence, and
+//! disconnects them when their sessions end.
 
 use crate::accounts::Session;
-use crate::calls::{Problem, Told};
-use crate::delivery::{Deliveries, Effect, Place, Reading, SocketId};
+use crate::cluster::{ChatTable, Links};
+use crate::delivery::{Deliveries, Effect, RoomPosition, RoomRead, SocketId};
 use crate::keys;
-use crate::links::{Kept, Links};
+use crate::protocol::{ChatError, ChatEvent};
 use crate::rooms::frame;
 use axum::extract::ws::Utf8Bytes;
 use futures::StreamExt;
@@ -15,41 +16,44 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-/// Frames that wait for a client. One that leaves more unread is closed, comes back and says what it has.
-pub(crate) const UNREAD_MAX: usize = 1_024;
+/// The maximum number of frames queued for a client. A client that falls further behind is
+/// disconnected, and resumes from its position when it reconnects.
+pub(crate) const QUEUED_FRAMES_MAX: usize = 1_024;
 
-/// Sockets of one user on this server, and rooms that one socket hears of.
+/// The maximum number of connections per user on this server. `ROOMS_MAX` limits the room
+/// subscriptions per connection.
 const SOCKETS_MAX: usize = 50;
 const ROOMS_MAX: usize = 500;
 
-/// Clients that catch up at the same time with rooms of one shard.
-const READINGS_MAX: usize = 4;
+/// The maximum number of concurrent catch-up reads per shard.
+const CATCH_UP_READS_MAX: usize = 4;
 
-/// How often rooms are read without a bell, and who is here is said again.
-const SWEEP: Duration = Duration::from_secs(5);
+/// The interval at which quiet rooms are polled and presence is refreshed.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a user counts as here after that, in seconds.
+/// How long a user counts as online after a presence refresh, in seconds.
 const PRESENCE_SECONDS: u64 = 20;
 
-/// How often the node that rings is asked whether it is there, and how long it may take.
+/// The interval between pings on the pub/sub connection. That connection's timeouts are multiples
+/// of it.
 const PING: Duration = Duration::from_secs(1);
 
-/// Rest before another node is asked to ring.
+/// The delay before reconnecting pub/sub to another node. It also paces other loops in this module.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Rest before something is asked for again that the cluster has refused.
-const RETRY: Duration = Duration::from_secs(1);
+/// The delay before retrying a failed cluster request.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Channels in one command, and rooms.
+/// The maximum number of channels, rooms or keys in one request to the cluster.
 const CHANNELS_MAX: usize = 256;
 
-/// What the ear is told to do.
+/// A command for the task that owns the pub/sub connection.
 #[derive(Debug)]
-enum Order {
-    Hear(String),
-    /// A room, which begins once its bell is heard.
+enum SubscriberCommand {
+    Subscribe(String),
+    /// Subscribes to a room's channel, then initialises the room with this ticket.
     Begin(Rc<str>, u64),
-    Drop(String),
+    Unsubscribe(String),
 }
 
 #[derive(Debug)]
@@ -58,61 +62,62 @@ struct Client {
     outlet: mpsc::Sender<Utf8Bytes>,
 }
 
-/// All clients of this server.
+/// The registry of this server's clients.
 #[derive(Debug)]
 pub(crate) struct Hub {
     links: Rc<Links>,
     core: RefCell<Deliveries<Utf8Bytes>>,
     clients: RefCell<BTreeMap<SocketId, Client>>,
     of_user: RefCell<BTreeMap<Rc<str>, BTreeSet<SocketId>>>,
-    /// As many as there are rooms and users here.
-    orders: mpsc::UnboundedSender<Order>,
-    /// Clients for whom something is being read at the same time, by the shard: each may bring a megabyte.
+    /// The commands for the pub/sub task. Their number is proportional to this server's rooms and
+    /// users, so the channel needs no bound.
+    orders: mpsc::UnboundedSender<SubscriberCommand>,
+    /// The per-shard limits on concurrent catch-up reads, each of which may return a megabyte.
     readings: Vec<Semaphore>,
 }
 
 impl Hub {
-    /// No clients yet.
+    /// Creates an empty hub and spawns its background tasks.
     pub(crate) fn start(links: &Rc<Links>) -> Rc<Hub> {
         let (orders, told) = mpsc::unbounded_channel();
         let (core, clients, of_user) = Default::default();
-        let readings = (0..keys::SHARDS).map(|_| Semaphore::new(READINGS_MAX)).collect();
+        let readings = (0..keys::SHARDS).map(|_| Semaphore::new(CATCH_UP_READS_MAX)).collect();
         let hub = Rc::new(Hub { links: links.clone(), core, clients, of_user, orders, readings });
-        actix_rt::spawn(hear(hub.clone(), told));
-        actix_rt::spawn(tend(hub.clone()));
-        actix_rt::spawn(stay_present(hub.clone()));
+        actix_rt::spawn(run_subscriber(hub.clone(), told));
+        actix_rt::spawn(run_sweeps(hub.clone()));
+        actix_rt::spawn(run_presence(hub.clone()));
         hub
     }
 
-    /// Whether a user may connect once more.
-    pub(crate) fn check_sockets(&self, user: &str) -> Result<(), Problem> {
+    /// Fails if `user` has reached the connection limit.
+    pub(crate) fn check_sockets(&self, user: &str) -> Result<(), ChatError> {
         match self.of_user.borrow().get(user).is_some_and(|sockets| sockets.len() >= SOCKETS_MAX) {
-            true => Err(Problem::limited(format!("you are connected {SOCKETS_MAX} times"))),
+            true => Err(ChatError::limited(format!("you are connected {SOCKETS_MAX} times"))),
             false => Ok(()),
         }
     }
 
-    /// A client has said who it is.
+    /// Registers an authenticated client.
     pub(crate) fn connect(
         self: &Rc<Hub>,
         socket: SocketId,
         session: &Session,
         outlet: mpsc::Sender<Utf8Bytes>,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), ChatError> {
         self.check_sockets(&session.user)?;
         let mut of_user = self.of_user.borrow_mut();
         let sockets = of_user.entry(session.user.clone()).or_default();
         if sockets.is_empty() {
-            self.order(Order::Hear(keys::user_bell(&session.user)));
+            self.order(SubscriberCommand::Subscribe(keys::user_channel(&session.user)));
             let (hub, user) = (self.clone(), session.user.clone());
-            actix_rt::spawn(async move { hub.tell_presence(&[user]).await });
+            actix_rt::spawn(async move { hub.refresh_presence(&[user]).await });
         }
         sockets.insert(socket);
         self.clients.borrow_mut().insert(socket, Client { session: session.clone(), outlet });
         Ok(())
     }
 
-    /// A client has gone.
+    /// Removes a client and its subscriptions.
     pub(crate) fn disconnect(self: &Rc<Hub>, socket: SocketId) {
         let Some(client) = self.clients.borrow_mut().remove(&socket) else { return };
         let mut effects = Vec::new();
@@ -123,38 +128,38 @@ impl Hub {
             sockets.remove(&socket);
             if sockets.is_empty() {
                 of_user.remove(&user);
-                self.order(Order::Drop(keys::user_bell(&user)));
+                self.order(SubscriberCommand::Unsubscribe(keys::user_channel(&user)));
             }
         }
         drop(of_user);
-        self.carry_out(effects);
+        self.perform(effects);
     }
 
-    /// A client wants to hear of a room, and has all up to a place.
+    /// Subscribes a client to a room's events after the position `at`.
     pub(crate) fn watch(
         self: &Rc<Hub>,
         socket: SocketId,
         user: &Rc<str>,
         room: &str,
-        at: Place,
-    ) -> Result<(), Problem> {
+        at: RoomPosition,
+    ) -> Result<(), ChatError> {
         let mut effects = Vec::new();
         let mut core = self.core.borrow_mut();
         if core.count(socket) >= ROOMS_MAX && !core.is_open(room, socket) {
-            return Err(Problem::limited(format!("you hear of {ROOMS_MAX} rooms")));
+            return Err(ChatError::limited(format!("you hear of {ROOMS_MAX} rooms")));
         }
         core.open(&room.into(), socket, user, at, &mut effects);
         drop(core);
-        self.carry_out(effects);
+        self.perform(effects);
         Ok(())
     }
 
-    fn order(&self, order: Order) {
-        // The ear goes on for as long as there is a hub.
+    fn order(&self, order: SubscriberCommand) {
+        // The pub/sub task runs as long as the hub exists, so the send cannot fail.
         let _ = self.orders.send(order);
     }
 
-    /// Gives a client a frame. One that does not read is closed.
+    /// Queues a frame for a client. Disconnects the client if its queue is full.
     fn deliver(self: &Rc<Hub>, socket: SocketId, frame: Utf8Bytes) {
         let clients = self.clients.borrow();
         let Some(client) = clients.get(&socket) else { return };
@@ -165,26 +170,28 @@ impl Hub {
         }
     }
 
-    fn carry_out(self: &Rc<Hub>, effects: Vec<Effect<Utf8Bytes>>) {
+    fn perform(self: &Rc<Hub>, effects: Vec<Effect<Utf8Bytes>>) {
         for effect in effects {
             match effect {
-                Effect::Begin(room, ticket) => self.order(Order::Begin(room, ticket)),
-                Effect::End(room) => self.order(Order::Drop(keys::room_bell(&room))),
+                Effect::Begin(room, ticket) => self.order(SubscriberCommand::Begin(room, ticket)),
+                Effect::End(room) => {
+                    self.order(SubscriberCommand::Unsubscribe(keys::room_channel(&room)))
+                }
                 Effect::Deliver(socket, frame) => self.deliver(socket, frame),
                 Effect::Dismiss(room, socket) => {
-                    self.deliver(socket, frame(&Told::Left { room: room.to_string() }));
+                    self.deliver(socket, frame(&ChatEvent::Left { room: room.to_string() }));
                 }
-                Effect::Read(room, ticket, at) => self.advance(async move |hub, effects| {
-                    let reading = hub.links.read_on(&room, at, None).await;
+                Effect::Read(room, ticket, at) => self.spawn_step(async move |hub, effects| {
+                    let reading = hub.links.read_after(&room, at, None).await;
                     if reading.is_err() {
-                        // It is read again.
-                        sleep(RETRY).await;
+                        // The core retries a failed read immediately, so delay the result.
+                        sleep(RETRY_DELAY).await;
                     }
                     let reading = reading.ok().flatten();
                     hub.core.borrow_mut().read(&room, ticket, reading, effects);
                 }),
                 Effect::CatchUp(room, socket, ticket, at) => {
-                    self.advance(async move |hub, effects| {
+                    self.spawn_step(async move |hub, effects| {
                         let reading = hub.read_for(&room, socket, at).await;
                         if let Some(reading) = reading {
                             let of = (socket, ticket);
@@ -196,17 +203,18 @@ impl Hub {
         }
     }
 
-    /// Reads what a client lacks, as fast as the client reads. None if it has gone.
+    /// Performs a catch-up read, waiting until the client's queue has space for the result. Returns
+    /// `None` if the client has disconnected.
     async fn read_for(
         &self,
         room: &str,
         socket: SocketId,
-        at: Place,
-    ) -> Option<Option<Reading<Utf8Bytes>>> {
+        at: RoomPosition,
+    ) -> Option<Option<RoomRead<Utf8Bytes>>> {
         let client = || {
             let clients = self.clients.borrow();
             let client = clients.get(&socket)?;
-            Some((client.session.user.clone(), client.outlet.capacity() > UNREAD_MAX / 2))
+            Some((client.session.user.clone(), client.outlet.capacity() > QUEUED_FRAMES_MAX / 2))
         };
         let turns = &self.readings[keys::shard(room) as usize];
         loop {
@@ -216,19 +224,20 @@ impl Hub {
                 continue;
             }
             let turn = turns.acquire().await;
-            let reading = self.links.read_on(room, at, Some(&user)).await;
+            let reading = self.links.read_after(room, at, Some(&user)).await;
             drop(turn);
             match reading {
-                // Other rooms of the client's may have been faster.
+                // Check again, because the client's other rooms may have filled its queue during
+                // the read.
                 Ok(reading) if client()?.1 => return Some(reading),
                 Ok(_) => {}
-                Err(_) => sleep(RETRY).await,
+                Err(_) => sleep(RETRY_DELAY).await,
             }
         }
     }
 
-    /// Does something that takes time, and what follows from it.
-    fn advance(
+    /// Spawns `step` as a task, and then performs the effects that it produced.
+    fn spawn_step(
         self: &Rc<Hub>,
         step: impl AsyncFnOnce(&Rc<Hub>, &mut Vec<Effect<Utf8Bytes>>) + 'static,
     ) {
@@ -236,59 +245,61 @@ impl Hub {
         actix_rt::spawn(async move {
             let mut effects = Vec::new();
             step(&hub, &mut effects).await;
-            hub.carry_out(effects);
+            hub.perform(effects);
         });
     }
 
-    /// The bell of a room is heard from now on.
+    /// Fetches a room's position, retrying on failure, and passes it to the core. The room's
+    /// channel must already be subscribed.
     fn begin(self: &Rc<Hub>, room: Rc<str>, ticket: u64) {
-        self.advance(async move |hub, effects| {
+        self.spawn_step(async move |hub, effects| {
             loop {
-                if let Ok(place) = hub.links.place(&room).await {
+                if let Ok(place) = hub.links.position(&room).await {
                     return hub.core.borrow_mut().begin(&room, ticket, place, effects);
                 }
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
         });
     }
 
-    /// A bell rings.
-    fn rung(self: &Rc<Hub>, channel: &str, word: &str) {
+    /// Handles a pub/sub notification. On a room's channel, an empty payload signals new entries,
+    /// and any other payload names a user that is typing.
+    fn on_notification(self: &Rc<Hub>, channel: &str, word: &str) {
         let mut effects = Vec::new();
-        if let Some(room) = channel.strip_prefix(&keys::room_bell("")) {
+        if let Some(room) = channel.strip_prefix(&keys::room_channel("")) {
             if word.is_empty() {
-                self.core.borrow_mut().ring(room, &mut effects);
+                self.core.borrow_mut().notify(room, &mut effects);
             } else {
-                let told = frame(&Told::Typing { room: room.to_owned(), by: word.to_owned() });
+                let told = frame(&ChatEvent::Typing { room: room.to_owned(), by: word.to_owned() });
                 let others = self.core.borrow().others(room, word);
                 others.into_iter().for_each(|socket| self.deliver(socket, told.clone()));
             }
-        } else if let Some(user) = channel.strip_prefix(&keys::user_bell("")) {
+        } else if let Some(user) = channel.strip_prefix(&keys::user_channel("")) {
             let sockets = self.of_user.borrow().get(user).cloned().unwrap_or_default();
             if word == "rooms" {
-                let told = frame(&Told::Mine);
+                let told = frame(&ChatEvent::Mine);
                 sockets.into_iter().for_each(|socket| self.deliver(socket, told.clone()));
             } else {
                 self.check_sessions(sockets.into_iter().collect());
             }
         }
-        self.carry_out(effects);
+        self.perform(effects);
     }
 
-    /// Bells may have been missed.
-    fn ring_all(self: &Rc<Hub>) {
-        self.look_for_news(true);
+    /// Rechecks all rooms, sessions and room lists, because notifications may have been missed.
+    fn resync(self: &Rc<Hub>) {
+        self.poll_rooms(true);
         self.check_sessions(self.clients.borrow().keys().copied().collect());
-        self.tell_mine();
+        self.refresh_room_lists();
     }
 
-    /// Has all clients ask for their rooms: they may be others now.
-    fn tell_mine(self: &Rc<Hub>) {
-        let told = frame(&Told::Mine);
+    /// Prompts all clients to reload their room lists, which may have changed.
+    fn refresh_room_lists(self: &Rc<Hub>) {
+        let told = frame(&ChatEvent::Mine);
         let sockets: Vec<SocketId> = self.clients.borrow().keys().copied().collect();
         let hub = self.clone();
         actix_rt::spawn(async move {
-            // Each asks for its rooms then: not all at once.
+            // Each client responds with a request, so spread the events over time.
             for sockets in sockets.chunks(SOCKETS_MAX) {
                 sockets.iter().for_each(|socket| hub.deliver(*socket, told.clone()));
                 sleep(PAUSE).await;
@@ -296,23 +307,24 @@ impl Hub {
         });
     }
 
-    /// Reads rooms on in which something has happened without a bell.
-    fn look_for_news(self: &Rc<Hub>, all: bool) {
-        let mut shards: BTreeMap<u32, Vec<(Rc<str>, Place)>> = BTreeMap::new();
+    /// Polls rooms for entries whose notifications were lost, and starts a read of each room that
+    /// has some.
+    fn poll_rooms(self: &Rc<Hub>, all: bool) {
+        let mut shards: BTreeMap<u32, Vec<(Rc<str>, RoomPosition)>> = BTreeMap::new();
         for (room, at) in self.core.borrow_mut().stale(all) {
             shards.entry(keys::shard(&room)).or_default().push((room, at));
         }
-        self.advance(async move |hub, effects| {
+        self.spawn_step(async move |hub, effects| {
             for rooms in shards.values().flat_map(|rooms| rooms.chunks(CHANNELS_MAX)) {
-                // Without an answer they are looked at next time.
-                for room in hub.links.with_news(rooms).await.unwrap_or_default() {
-                    hub.core.borrow_mut().ring(&room, effects);
+                // After a failure, the next sweep checks these rooms again.
+                for room in hub.links.with_new_entries(rooms).await.unwrap_or_default() {
+                    hub.core.borrow_mut().notify(&room, effects);
                 }
             }
         });
     }
 
-    /// Closes those of the clients whose sessions are over.
+    /// Disconnects each of `sockets` whose session no longer exists.
     fn check_sessions(self: &Rc<Hub>, mut sockets: Vec<SocketId>) {
         let clients = self.clients.borrow();
         sockets.retain(|socket| clients.contains_key(socket));
@@ -323,69 +335,70 @@ impl Hub {
         actix_rt::spawn(async move {
             for (sockets, digests) in sockets.chunks(CHANNELS_MAX).zip(digests.chunks(CHANNELS_MAX))
             {
-                // Without an answer they are looked at next time.
-                let go_on = hub.links.go_on(digests).await.unwrap_or_default();
+                // After a failure, the next periodic check covers these sessions.
+                let go_on = hub.links.sessions_exist(digests).await.unwrap_or_default();
                 let over = sockets.iter().zip(go_on).filter(|(_, goes_on)| !goes_on);
-                over.for_each(|(socket, _)| hub.end(*socket));
+                over.for_each(|(socket, _)| hub.end_session(*socket));
             }
         });
     }
 
-    /// A client's session is over.
-    fn end(self: &Rc<Hub>, socket: SocketId) {
-        self.deliver(socket, frame(&Told::Ended));
+    /// Notifies a client that its session has ended, and disconnects it.
+    fn end_session(self: &Rc<Hub>, socket: SocketId) {
+        self.deliver(socket, frame(&ChatEvent::Ended));
         self.disconnect(socket);
     }
 
-    async fn tell_presence(&self, users: &[Rc<str>]) {
+    async fn refresh_presence(&self, users: &[Rc<str>]) {
         for users in users.chunks(CHANNELS_MAX) {
             let mut tell = redis::pipe();
             for user in users {
                 let key = keys::presence(user);
                 tell.cmd("SET").arg(key).arg(1).arg("EX").arg(PRESENCE_SECONDS).ignore();
             }
-            // It is told again soon.
-            let _ = self.links.ask::<()>(Kept::Fleetingly, &tell).await;
+            // A failure is harmless, because presence is refreshed periodically.
+            let _ = self.links.query::<()>(ChatTable::Presence, &tell).await;
         }
     }
 }
 
-/// What has to be done again and again.
-async fn tend(hub: Rc<Hub>) {
-    let mut turns = interval(SWEEP);
+/// Runs the periodic maintenance: polls quiet rooms and disconnects expired sessions.
+async fn run_sweeps(hub: Rc<Hub>) {
+    let mut turns = interval(SWEEP_INTERVAL);
     turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for turn in 0_u64.. {
         turns.tick().await;
-        hub.look_for_news(false);
+        hub.poll_rooms(false);
         let now = Instant::now();
         let is_over = |(socket, client): (&SocketId, &Client)| {
-            (client.session.ends <= now).then_some(*socket)
+            (client.session.expires <= now).then_some(*socket)
         };
         let over: Vec<SocketId> = hub.clients.borrow().iter().filter_map(is_over).collect();
-        over.into_iter().for_each(|socket| hub.end(socket));
-        // A bell may have been lost.
+        over.into_iter().for_each(|socket| hub.end_session(socket));
+        // Once a minute, recheck sessions and room lists in case a notification was lost.
         if turn % 12 == 11 {
             hub.check_sessions(hub.clients.borrow().keys().copied().collect());
-            hub.tell_mine();
+            hub.refresh_room_lists();
         }
     }
 }
 
-/// Tells who is here: it may take time, and nothing else is to wait for that.
-async fn stay_present(hub: Rc<Hub>) {
+/// Periodically refreshes the presence of connected users. This is a separate task, so that a slow
+/// refresh delays nothing else.
+async fn run_presence(hub: Rc<Hub>) {
     loop {
         let users: Vec<Rc<str>> = hub.of_user.borrow().keys().cloned().collect();
-        hub.tell_presence(&users).await;
-        sleep(SWEEP).await;
+        hub.refresh_presence(&users).await;
+        sleep(SWEEP_INTERVAL).await;
     }
 }
 
-/// Hears the bells, from one node after another.
-async fn hear(hub: Rc<Hub>, mut orders: mpsc::UnboundedReceiver<Order>) {
+/// Maintains the pub/sub connection, switching to the next node whenever it fails.
+async fn run_subscriber(hub: Rc<Hub>, mut orders: mpsc::UnboundedReceiver<SubscriberCommand>) {
     let mut channels = BTreeSet::new();
     let mut begins: Vec<(Rc<str>, u64)> = Vec::new();
     loop {
-        // It ends when the link does.
+        // `listen` returns only when the connection fails.
         let ended = listen(&hub, &mut orders, &mut channels, &mut begins).await;
         if let Err(error) = ended {
             log::info!(target: "chat", "the node that rings is lost, another one is asked: {error}");
@@ -396,12 +409,12 @@ async fn hear(hub: Rc<Hub>, mut orders: mpsc::UnboundedReceiver<Order>) {
 
 async fn listen(
     hub: &Rc<Hub>,
-    orders: &mut mpsc::UnboundedReceiver<Order>,
+    orders: &mut mpsc::UnboundedReceiver<SubscriberCommand>,
     channels: &mut BTreeSet<String>,
     begins: &mut Vec<(Rc<str>, u64)>,
 ) -> Result<(), redis::RedisError> {
     let lost = || redis::RedisError::from((redis::ErrorKind::Io, "it does not answer"));
-    let link = timeout(2 * PING, hub.links.node(Kept::Surely).get_async_pubsub())
+    let link = timeout(2 * PING, hub.links.node(ChatTable::Durable).get_async_pubsub())
         .await
         .map_err(|_| lost())??;
     let (mut sink, mut bells) = link.split();
@@ -416,19 +429,19 @@ async fn listen(
         new.clear();
         begins.drain(..).for_each(|(room, ticket)| hub.begin(room, ticket));
         if std::mem::take(&mut is_new) {
-            hub.ring_all();
+            hub.resync();
         }
         tokio::select! {
             _ = orders.recv_many(&mut told, CHANNELS_MAX) => {
                 let mut old = Vec::new();
                 for order in told.drain(..) {
                     match order {
-                        Order::Begin(room, ticket) => {
-                            new.push(keys::room_bell(&room));
+                        SubscriberCommand::Begin(room, ticket) => {
+                            new.push(keys::room_channel(&room));
                             begins.push((room, ticket));
                         }
-                        Order::Hear(channel) => new.push(channel),
-                        Order::Drop(channel) => {
+                        SubscriberCommand::Subscribe(channel) => new.push(channel),
+                        SubscriberCommand::Unsubscribe(channel) => {
                             new.retain(|new| *new != channel);
                             channels.remove(&channel);
                             old.push(channel);
@@ -444,7 +457,7 @@ async fn listen(
             bell = bells.next() => {
                 let bell = bell.ok_or_else(lost)?;
                 let word: String = bell.get_payload().unwrap_or_default();
-                hub.rung(bell.get_channel_name(), &word);
+                hub.on_notification(bell.get_channel_name(), &word);
             }
             _ = pings.tick() => {
                 timeout(2 * PING, sink.ping::<redis::Value>()).await.map_err(|_| lost())??;

@@ -1,14 +1,15 @@
-//! Which keys there are, and what lies in them. `docs/chat.md` tells why.
+//! The names and contents of the service's keys. `docs/chat.md` explains the design.
 //!
-//! All keys of a room have the tag of its shard (`{7}`), so the cluster keeps them together and a message
-//! is stored by one node and its replicas. They would be right without it, and slower.
+//! All keys of a room have its shard's hash tag, such as `{7}`. The cluster therefore keeps them
+//! together, and storing a message involves only one node and its replicas. The tag improves
+//! performance and is not needed for correctness.
 
 use std::net::IpAddr;
 
-/// How many tags the rooms are dealt to.
+/// The number of hash tags over which rooms are distributed.
 pub(crate) const SHARDS: u32 = 8;
 
-/// The shard of a room.
+/// Returns the shard of a room.
 pub(crate) fn shard(room: &str) -> u32 {
     crc32fast::hash(room.as_bytes()) % SHARDS
 }
@@ -17,43 +18,43 @@ fn of_room(what: &str, room: &str) -> String {
     format!("chat:{{{}}}:{what}:{room}", shard(room))
 }
 
-/// Hash: who made the room, and when.
+/// Hash: the room's creator and creation time.
 pub(crate) fn room(room: &str) -> String {
     of_room("room", room)
 }
 
-/// Hash: who is in the room, and since when.
+/// Hash: the room's members and the times at which they joined.
 pub(crate) fn members(room: &str) -> String {
     of_room("members", room)
 }
 
-/// Stream: the room's messages. The entry `0-57` is message 57.
+/// Stream: the room's messages. Entry `0-57` is message 57.
 pub(crate) fn log(room: &str) -> String {
     of_room("log", room)
 }
 
-/// Stream: who joined and left, and which messages were edited or deleted.
+/// Stream: the room's joins, departures, edits and deletions.
 pub(crate) fn changes(room: &str) -> String {
     of_room("changes", room)
 }
 
-/// Hash: the new texts of edited messages, by number.
+/// Hash: the current text of each edited message, by message number.
 pub(crate) fn edits(room: &str) -> String {
     of_room("edits", room)
 }
 
-/// Sorted set: how many of the room's messages each member has dealt with.
+/// Sorted set: the number of the room's messages that each member has read or written.
 pub(crate) fn read(room: &str) -> String {
     of_room("read", room)
 }
 
-/// List: what the user's last messages in the room were called by their client. It is written when the user
-/// leaves, too: so whoever watches it learns of that.
+/// List: the client-chosen IDs of the user's recent messages in the room. Leaving the room also
+/// writes this key, so a transaction that watches it detects the departure.
 pub(crate) fn sent(room: &str, user: &str) -> String {
     of_room("sent", &format!("{room}\u{1f}{user}"))
 }
 
-/// Sorted set: the rooms of a shard by the time of their last message.
+/// Sorted set: the rooms of a shard, scored by the time of their last message.
 pub(crate) fn active(shard: u32) -> String {
     format!("chat:{{{shard}}}:active")
 }
@@ -61,60 +62,63 @@ pub(crate) fn active(shard: u32) -> String {
 /// Sorted set: all users, by name.
 pub(crate) const USERS: &str = "chat:users";
 
-/// Hash: a user's password (hashed), and when the account was made.
+/// Hash: the user's password hash and the account's creation time.
 pub(crate) fn user(user: &str) -> String {
     format!("chat:user:{user}")
 }
 
-/// Set: the rooms that a user is in.
+/// Set: the rooms of which the user is a member.
 pub(crate) fn rooms_of(user: &str) -> String {
     format!("chat:rooms-of:{user}")
 }
 
-/// Set: the direct conversations of a user. Others begin them too, so they do not count among its rooms.
-pub(crate) fn talks_of(user: &str) -> String {
+/// Set: the user's direct conversations. Other users can start them, so they do not count towards
+/// the user's room limit.
+pub(crate) fn conversations_of(user: &str) -> String {
     format!("chat:talks-of:{user}")
 }
 
-/// Sorted set: a user's sessions, by the time they began.
+/// Sorted set: the user's sessions, scored by start time.
 pub(crate) fn sessions_of(user: &str) -> String {
     format!("chat:sessions-of:{user}")
 }
 
-/// String that expires: whose session this is, by the hash of its token.
+/// Expiring string: the user of the session whose token has the hash `digest`.
 pub(crate) fn session(digest: &str) -> String {
     format!("chat:session:{digest}")
 }
 
-/// Counter that expires: attempts to log in from an address. Those of a stranger do not lock out the user.
+/// Expiring counter: the login attempts for a user from one address. Counting per address prevents
+/// an attacker from locking the user out.
 pub(crate) fn attempts(user: &str, from: IpAddr) -> String {
     format!("chat:attempts:{from}:{user}")
 }
 
-/// String that expires: the address of a chat server.
+/// Expiring string: the address of a running chat server.
 pub(crate) fn server(number: u32) -> String {
     format!("chat:server:{number}")
 }
 
-/// String that expires, in the table for what may be lost: the user is here.
+/// Expiring string in the presence table: exists while the user is online.
 pub(crate) fn presence(user: &str) -> String {
     format!("chat:presence:{user}")
 }
 
-/// String that expires, in the table for what may be lost: the user is writing.
+/// Expiring string in the presence table: exists while the user is typing in the room.
 pub(crate) fn typing(room: &str, user: &str) -> String {
     format!("chat:typing:{room}\u{1f}{user}")
 }
 
-/// Channel: something has happened in the room.
-pub(crate) fn room_bell(room: &str) -> String {
+/// Channel: notifications of activity in the room.
+pub(crate) fn room_channel(room: &str) -> String {
     format!("chat:bell:room:{room}")
 }
 
-/// Channel: the user's rooms or sessions have changed.
-pub(crate) fn user_bell(user: &str) -> String {
+/// Channel: notifications that the user's rooms or sessions have changed.
+pub(crate) fn user_channel(user: &str) -> String {
     format!("chat:bell:user:{user}")
 }
 
-/// Set: the addresses of all chat servers there ever were. Their pages may connect to any of them.
+/// Set: the addresses of all past and present chat servers. A page from any of them may connect to
+/// any server.
 pub(crate) const ORIGINS: &str = "chat:origins";

@@ -1,12 +1,13 @@
-//! A load of people who talk, and how long their messages take.
+//! A load generator that simulates chat users and measures message latency.
 //!
-//! Messages are sent when their time comes, whether or not earlier ones have arrived: a server that falls behind is seen
-//! to. Each carries the moment at which it was due, so a delivery's time counts from there.
+//! The load is open-loop: messages are sent on schedule even if earlier ones have not arrived, so
+//! an overloaded server shows up in the results. Each message carries its scheduled send time, from
+//! which its latency is measured.
 
-use crate::calls::{Call, Seen};
-use crate::link::{Link, Unanswered};
-use crate::links::{Kept, Links};
-use crate::site::Settings;
+use crate::cluster::{ChatTable, Links};
+use crate::link::{ChatCallError, Link};
+use crate::protocol::{Call, ClientPosition};
+use crate::service::Settings;
 use crate::writer::Writers;
 use crate::{accounts, keys};
 use futures::future::join_all;
@@ -18,61 +19,63 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
-/// Accounts that are made at a time.
-const ENTERING: usize = 32;
+/// The number of clients that are set up concurrently.
+const SETUP_CONCURRENCY: usize = 32;
 
-/// How long the last messages may take to arrive.
-const LAST_FOR: Duration = Duration::from_secs(10);
+/// How long to wait for outstanding messages after the run ends.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The load.
+/// The parameters of a load test.
 #[derive(Clone, Debug)]
 pub struct Load {
-    /// Chat servers: `host:port`.
+    /// The `host:port` addresses of the chat servers.
     pub servers: Vec<String>,
-    /// A cluster that is sent the same messages without chat servers in between, in their place.
-    pub straight: Option<Settings>,
-    /// People, each with a connection.
+    /// The settings for writing the messages directly to a cluster. If set, the chat servers are
+    /// not used.
+    pub direct: Option<Settings>,
+    /// The number of simulated users, each with its own connection.
     pub clients: usize,
-    /// People in a room.
+    /// The number of users per room.
     pub members: usize,
-    /// Rooms without people who talk, made before.
+    /// The number of rooms without traffic to create before the run.
     pub idle_rooms: usize,
-    /// Messages a second, of all.
+    /// The total number of messages per second.
     pub rate: f64,
-    /// Bytes of a message.
+    /// The message size, in bytes.
     pub size: usize,
-    /// How long.
+    /// The length of the run.
     pub duration: Duration,
 }
 
 #[derive(Debug)]
-struct Tally {
+struct ChatLoadStats {
     sent: u64,
     stored: u64,
     delivered: u64,
     refused: u64,
     lost: u64,
-    /// Microseconds.
+    /// The latencies until acknowledgement, in microseconds. `deliver` holds the latencies until
+    /// delivery.
     store: Histogram<u64>,
     deliver: Histogram<u64>,
 }
 
-impl Tally {
-    fn new() -> Tally {
-        // Up to a minute, to three digits: these bounds are right.
+impl ChatLoadStats {
+    fn new() -> ChatLoadStats {
+        // Record up to one minute with three significant digits. These bounds are always valid.
         let times = || Histogram::new_with_bounds(1, 60_000_000, 3).or_else(|_| Histogram::new(3));
         #[expect(clippy::expect_used, reason = "three digits are allowed")]
         let [store, deliver] = [(); 2].map(|()| times().expect("three digits"));
-        Tally { sent: 0, stored: 0, delivered: 0, refused: 0, lost: 0, store, deliver }
+        ChatLoadStats { sent: 0, stored: 0, delivered: 0, refused: 0, lost: 0, store, deliver }
     }
 
-    fn add(&mut self, other: &Tally) {
+    fn add(&mut self, other: &ChatLoadStats) {
         self.sent += other.sent;
         self.stored += other.stored;
         self.delivered += other.delivered;
         self.refused += other.refused;
         self.lost += other.lost;
-        // Both have the same bounds.
+        // The histograms have the same bounds, so adding cannot fail.
         let _ = self.store.add(&other.store);
         let _ = self.deliver.add(&other.deliver);
     }
@@ -94,33 +97,34 @@ impl Tally {
     }
 }
 
-/// Asks until there is an answer.
-async fn insist(link: &mut Link, call: Call) -> Result<(), String> {
+/// Sends a request, retrying while the server is busy or rate-limited.
+async fn call_with_retries(link: &mut Link, call: Call) -> Result<(), String> {
     loop {
-        match link.ask(call.clone(), |_| {}).await {
+        match link.call(call.clone(), |_| {}).await {
             Ok(_) => return Ok(()),
-            Err(Unanswered::Refused(word, _)) if ["busy", "limited"].contains(&&*word) => {
+            Err(ChatCallError::Refused(word, _)) if ["busy", "limited"].contains(&&*word) => {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
-            Err(Unanswered::Refused(_, text)) => return Err(text),
-            Err(Unanswered::Lost) => return Err("a connection was lost".into()),
+            Err(ChatCallError::Refused(_, text)) => return Err(text),
+            Err(ChatCallError::Lost) => return Err("a connection was lost".into()),
         }
     }
 }
 
-/// Loads chat servers, and writes what became of it as CSV: a row a second, and one for all.
+/// Runs the load test and prints the results as CSV: one row per second, and a final row with the
+/// totals.
 ///
 /// # Errors
-/// When people cannot enter, or the output takes no more.
+/// Fails if the users cannot be set up or the output cannot be written.
 pub fn load(load: &Load) -> Result<(), String> {
     actix_rt::System::new().block_on(run(load))
 }
 
 async fn run(load: &Load) -> Result<(), String> {
     let run = accounts::random();
-    let tally = Rc::new(RefCell::new(Tally::new()));
-    if let Some(settings) = &load.straight {
-        let begun = send_straight(load, settings, &run, &tally).await?;
+    let tally = Rc::new(RefCell::new(ChatLoadStats::new()));
+    if let Some(settings) = &load.direct {
+        let begun = send_direct(load, settings, &run, &tally).await?;
         return report(load, begun, &tally).await;
     }
     let room = |number: usize| format!("load {run} {}", number / load.members);
@@ -128,20 +132,24 @@ async fn run(load: &Load) -> Result<(), String> {
         let server = &load.servers[number % load.servers.len()];
         let mut link = Link::open(server).await.ok_or(format!("{server} cannot be reached"))?;
         let (name, password) = (format!("load {run} {number}"), accounts::random());
-        insist(&mut link, Call::Register { name, password }).await?;
+        call_with_retries(&mut link, Call::Register { name, password }).await?;
         if number.is_multiple_of(load.members) {
-            insist(&mut link, Call::Create { room: room(number) }).await?;
+            call_with_retries(&mut link, Call::Create { room: room(number) }).await?;
         }
         Ok(link)
     };
-    let entered = stream::iter((0..load.clients).map(enter)).buffered(ENTERING);
+    let entered = stream::iter((0..load.clients).map(enter)).buffered(SETUP_CONCURRENCY);
     let links: Vec<Result<Link, String>> = entered.collect().await;
     let mut links = links.into_iter().collect::<Result<Vec<_>, _>>()?;
-    for (first, links) in links.chunks_mut(ENTERING).enumerate() {
+    for (first, links) in links.chunks_mut(SETUP_CONCURRENCY).enumerate() {
         let join = async |(number, link): (usize, &mut Link)| -> Result<(), String> {
-            let room = room(first * ENTERING + number);
-            insist(link, Call::Join { room: room.clone() }).await?;
-            insist(link, Call::Watch { rooms: vec![Seen { room, after: 0, changes: 0 }] }).await
+            let room = room(first * SETUP_CONCURRENCY + number);
+            call_with_retries(link, Call::Join { room: room.clone() }).await?;
+            call_with_retries(
+                link,
+                Call::Watch { rooms: vec![ClientPosition { room, after: 0, changes: 0 }] },
+            )
+            .await
         };
         join_all(links.iter_mut().enumerate().map(join))
             .await
@@ -152,43 +160,45 @@ async fn run(load: &Load) -> Result<(), String> {
     let begun = Instant::now() + Duration::from_secs(1);
     for (number, link) in links.into_iter().enumerate() {
         let (first, each) = load.times(begun, number);
-        let talker = Talker { room: room(number), load: load.clone(), begun, tally: tally.clone() };
-        actix_rt::spawn(talker.talk(link, (first, each), begun + load.duration));
+        let talker =
+            SimulatedUser { room: room(number), load: load.clone(), begun, tally: tally.clone() };
+        actix_rt::spawn(talker.run(link, (first, each), begun + load.duration));
     }
     report(load, begun, &tally).await
 }
 
 impl Load {
-    /// When one of the people sends first, and after which time again.
+    /// Returns the time of user `number`'s first message, and the interval between its messages.
     fn times(&self, begun: Instant, number: usize) -> (Instant, Duration) {
         let each = Duration::from_secs_f64(self.clients as f64 / self.rate);
         (begun + each.mul_f64(number as f64 / self.clients as f64), each)
     }
 
-    /// What is sent at a moment.
+    /// Returns the text of a message, which starts with its scheduled time `due`.
     fn text(&self, due: u64) -> String {
         format!("{due} {}", "x".repeat(self.size.saturating_sub(9)))
     }
 }
 
-/// Stores messages as a chat server does, with nobody to deliver them to. Returns when that begins.
-async fn send_straight(
+/// Starts tasks that store messages as a chat server does, without delivering them. Returns the
+/// start time of the run.
+async fn send_direct(
     load: &Load,
     settings: &Settings,
     run: &str,
-    tally: &Rc<RefCell<Tally>>,
+    tally: &Rc<RefCell<ChatLoadStats>>,
 ) -> Result<Instant, String> {
     let links = Rc::new(Links::new(settings)?);
     let writers = Rc::new(Writers::start(&links));
-    let refused = |problem: crate::calls::Problem| problem.text;
+    let refused = |problem: crate::protocol::ChatError| problem.text;
     let name = |number: usize| format!("load {run} {number}");
     let room = |number: usize| format!("load {run} {}", number / load.members);
-    // Accounts into which nobody can log in.
+    // Create placeholder accounts without a usable password.
     let mut accounts = redis::pipe();
     for number in 0..load.clients {
         accounts.cmd("HSET").arg(keys::user(&name(number))).arg("password").arg("none").ignore();
     }
-    links.ask::<()>(Kept::Surely, &accounts).await.map_err(refused)?;
+    links.query::<()>(ChatTable::Durable, &accounts).await.map_err(refused)?;
     for number in (0..load.clients).step_by(load.members) {
         links.create(&name(number), room(number)).await.map_err(refused)?;
         let others = number + 1..load.clients.min(number + load.members);
@@ -229,8 +239,8 @@ async fn send_straight(
     Ok(begun)
 }
 
-/// Writes what becomes of the load, until it is over.
-async fn report(load: &Load, begun: Instant, tally: &RefCell<Tally>) -> Result<(), String> {
+/// Prints one CSV row per second until the run ends, followed by the totals.
+async fn report(load: &Load, begun: Instant, tally: &RefCell<ChatLoadStats>) -> Result<(), String> {
     let mut output = io::stdout();
     let mut write = |text: String| {
         output.write_all(text.as_bytes()).map_err(|error| format!("cannot write: {error}"))
@@ -240,12 +250,12 @@ async fn report(load: &Load, begun: Instant, tally: &RefCell<Tally>) -> Result<(
            delivered_p50_ms,delivered_p99_ms\n"
             .into(),
     )?;
-    let mut all = Tally::new();
+    let mut all = ChatLoadStats::new();
     let mut seconds = interval_at(begun + Duration::from_secs(1), Duration::from_secs(1));
-    let end = begun + load.duration + LAST_FOR;
+    let end = begun + load.duration + DRAIN_TIMEOUT;
     for second in 1.. {
         seconds.tick().await;
-        let last = tally.replace(Tally::new());
+        let last = tally.replace(ChatLoadStats::new());
         all.add(&last);
         let is_over = Instant::now() >= begun + load.duration;
         if !is_over || last.stored > 0 {
@@ -259,36 +269,37 @@ async fn report(load: &Load, begun: Instant, tally: &RefCell<Tally>) -> Result<(
     write(all.row("all"))
 }
 
-/// Rooms in which nobody talks: a message is to cost the same beside them.
+/// Creates rooms without traffic, to check that they do not increase the cost of a message.
 async fn make_idle_rooms(links: &mut [Link], load: &Load, run: &str) -> Result<(), String> {
     let count = links.len();
     let make = async |(number, link): (usize, &mut Link)| -> Result<(), String> {
         for idle in (number..load.idle_rooms).step_by(count) {
-            insist(link, Call::Create { room: format!("idle {run} {idle}") }).await?;
+            call_with_retries(link, Call::Create { room: format!("idle {run} {idle}") }).await?;
         }
         Ok(())
     };
-    let made = stream::iter(links.iter_mut().enumerate().map(make)).buffer_unordered(ENTERING);
+    let made =
+        stream::iter(links.iter_mut().enumerate().map(make)).buffer_unordered(SETUP_CONCURRENCY);
     made.collect::<Vec<_>>().await.into_iter().collect()
 }
 
-struct Talker {
+struct SimulatedUser {
     room: String,
     load: Load,
     begun: Instant,
-    tally: Rc<RefCell<Tally>>,
+    tally: Rc<RefCell<ChatLoadStats>>,
 }
 
-impl Talker {
+impl SimulatedUser {
     fn since(&self, moment: u64) -> u64 {
         (self.begun.elapsed().as_micros() as u64).saturating_sub(moment).max(1)
     }
 
-    async fn talk(self, mut link: Link, (first, each): (Instant, Duration), end: Instant) {
+    async fn run(self, mut link: Link, (first, each): (Instant, Duration), end: Instant) {
         let mut times = interval_at(first, each);
         times.set_missed_tick_behavior(MissedTickBehavior::Burst);
         let mut asked = std::collections::BTreeMap::new();
-        let closes = end + LAST_FOR;
+        let closes = end + DRAIN_TIMEOUT;
         loop {
             tokio::select! {
                 biased;
@@ -310,7 +321,8 @@ impl Talker {
         self.tally.borrow_mut().lost += asked.len() as u64;
     }
 
-    /// Counts a frame. A parser would cost as much as the server: only what is needed is looked at.
+    /// Updates the statistics for a received frame. Only the needed fields are extracted, because
+    /// parsing the JSON would cost as much CPU time as the server uses.
     fn count(&self, frame: &str, asked: &mut std::collections::BTreeMap<u64, u64>) {
         let number = |after: &str| -> Option<u64> {
             let (_, rest) = frame.split_once(after)?;

@@ -1,32 +1,34 @@
-//! Names of users and rooms: any Unicode, in one form each, so that two names that look alike are one.
+//! Normalisation of user and room names. Names may use Unicode, and equivalent spellings map to one
+//! canonical form.
 
-use crate::calls::Problem;
+use crate::protocol::ChatError;
 use unicode_normalization::UnicodeNormalization;
 use unicode_properties::{GeneralCategory, UnicodeGeneralCategory};
 use unicode_security::MixedScript;
 
-/// Bytes of a name.
+/// The maximum length of a name, in bytes.
 pub(crate) const NAME_BYTES_MAX: usize = 128;
 
-/// What separates the two names of a direct conversation: no name has it, for control characters are refused.
-const BETWEEN: char = '\u{1f}';
+/// The separator between the two user names in a direct conversation's room name. Names cannot
+/// contain it, because control characters are rejected.
+const SEPARATOR: char = '\u{1f}';
 
-/// The one form of a name: in lower case, without spaces around it, and characters that mean the same written
-/// alike ([NFKC](https://www.unicode.org/reports/tr15/)), much as [RFC 8266](https://www.rfc-editor.org/rfc/rfc8266)
-/// compares nicknames.
+/// Returns the canonical form of a name: lower case, with spaces trimmed and collapsed, and
+/// normalised to [NFKC](https://www.unicode.org/reports/tr15/). This is similar to the nickname
+/// comparison in [RFC 8266](https://www.rfc-editor.org/rfc/rfc8266).
 ///
 /// # Errors
-/// Names that are empty or too long, those with characters that cannot be seen, and those that mix scripts
-/// ([UTS 39](https://www.unicode.org/reports/tr39/)).
-pub(crate) fn fold(what: &str, name: &str) -> Result<String, Problem> {
-    let refused = |why| Problem::invalid(format!("the {what}'s name {why}"));
+/// Fails if the name is empty or too long, contains invisible characters, or mixes scripts ([UTS
+/// 39](https://www.unicode.org/reports/tr39/)).
+pub(crate) fn fold(what: &str, name: &str) -> Result<String, ChatError> {
+    let refused = |why| ChatError::invalid(format!("the {what}'s name {why}"));
     if name.len() > 4 * NAME_BYTES_MAX {
         return Err(refused("is too long"));
     }
-    // Pictures in colour are the same pictures.
+    // Drop the emoji variation selector, so that the text and colour forms of an emoji are equal.
     let plain = name.chars().filter(|character| *character != '\u{fe0f}');
     let lower: String = plain.nfkc().flat_map(char::to_lowercase).collect();
-    // At the end of a word the Greek sigma has another form, which capitals do not tell.
+    // Fold the Greek final sigma, because upper case does not distinguish the two forms.
     let lower = lower.replace('ς', "σ");
     let alike: String = lower.nfkc().collect();
     let mut kept = String::with_capacity(alike.len());
@@ -38,7 +40,7 @@ pub(crate) fn fold(what: &str, name: &str) -> Result<String, Problem> {
     }
     let mut before = None;
     for character in kept.chars() {
-        if !is_seen(character, before) {
+        if !is_visible(character, before) {
             return Err(refused("has characters that cannot be seen"));
         }
         before = Some(character);
@@ -53,21 +55,21 @@ pub(crate) fn fold(what: &str, name: &str) -> Result<String, Problem> {
     }
 }
 
-/// Whether a character shows: not if it only changes or parts others
-/// ([Default_Ignorable_Code_Point](https://www.unicode.org/reports/tr44/)). The joiner is fine among pictures, which
-/// it makes one.
-fn is_seen(character: char, before: Option<char>) -> bool {
+/// Returns whether a character is visible. Characters that only modify or separate other characters
+/// are not ([Default_Ignorable_Code_Point](https://www.unicode.org/reports/tr44/)). The zero-width
+/// joiner is allowed after an emoji, where it builds a combined emoji.
+fn is_visible(character: char, before: Option<char>) -> bool {
     use GeneralCategory::{
         Control, Format, LineSeparator, ModifierSymbol, OtherSymbol, ParagraphSeparator,
         PrivateUse, SpaceSeparator, Unassigned,
     };
-    let is_picture = |one: char| matches!(one.general_category(), OtherSymbol | ModifierSymbol);
+    let is_symbol = |one: char| matches!(one.general_category(), OtherSymbol | ModifierSymbol);
     match character {
-        '\u{200d}' => before.is_some_and(is_picture),
+        '\u{200d}' => before.is_some_and(is_symbol),
         '\u{34f}' | '\u{115f}' | '\u{1160}' | '\u{17b4}' | '\u{17b5}' | '\u{180b}'..='\u{180f}' => {
             false
         }
-        // The blank pattern of Braille, the fillers of Hangul, and selectors of variants.
+        // The blank Braille pattern, Hangul fillers and variation selectors.
         '\u{2800}' | '\u{3164}' | '\u{ffa0}' | '\u{fe00}'..='\u{fe0f}' => false,
         '\u{e0000}'..='\u{e0fff}' => false,
         _ => match character.general_category() {
@@ -80,41 +82,42 @@ fn is_seen(character: char, before: Option<char>) -> bool {
     }
 }
 
-/// The form of a room's name as a client gives it: that of a room for all, or of a direct conversation.
+/// Returns the canonical form of a client-supplied room name, for a public room or a direct
+/// conversation.
 ///
 /// # Errors
-/// As [`fold()`].
-pub(crate) fn room(name: &str) -> Result<String, Problem> {
-    match name.strip_prefix('@').and_then(|pair| pair.split_once(BETWEEN)) {
+/// The same as for [`fold()`].
+pub(crate) fn room(name: &str) -> Result<String, ChatError> {
+    match name.strip_prefix('@').and_then(|pair| pair.split_once(SEPARATOR)) {
         Some((one, other)) => Ok(direct(&fold("user", one)?, &fold("user", other)?)),
         None if name.starts_with('@') => {
-            Err(Problem::invalid("the names of rooms do not begin with @".into()))
+            Err(ChatError::invalid("the names of rooms do not begin with @".into()))
         }
         None => fold("room", name),
     }
 }
 
-/// The room of a direct conversation: the same for both.
+/// Returns the room name of a direct conversation. The order of the two users does not matter.
 pub(crate) fn direct(one: &str, other: &str) -> String {
     let (first, second) = if one <= other { (one, other) } else { (other, one) };
-    format!("@{first}{BETWEEN}{second}")
+    format!("@{first}{SEPARATOR}{second}")
 }
 
-/// With whom a user talks in a room, if it is a direct conversation.
+/// Returns the other participant if `room` is a direct conversation of `user`.
 pub(crate) fn partner<'a>(room: &'a str, user: &str) -> Option<&'a str> {
-    let (one, other) = room.strip_prefix('@')?.split_once(BETWEEN)?;
+    let (one, other) = room.strip_prefix('@')?.split_once(SEPARATOR)?;
     Some(if one == user { other } else { one })
 }
 
-/// The one form of a password: a keyboard may write an accent as a character of its own.
+/// Normalises a password to NFC, because some keyboards enter an accent as a separate character.
 ///
 /// # Errors
-/// Passwords of fewer than 8 characters or more than 1,024 bytes.
-pub(crate) fn password(password: &str) -> Result<String, Problem> {
+/// Fails if the password has fewer than 8 characters or more than 1,024 bytes.
+pub(crate) fn password(password: &str) -> Result<String, ChatError> {
     let fits = password.len() <= 1024 && password.chars().count() >= 8;
     match fits {
         true => Ok(password.nfc().collect()),
-        false => Err(Problem::invalid("a password has 8 to 1,024 characters".into())),
+        false => Err(ChatError::invalid("a password has 8 to 1,024 characters".into())),
     }
 }
 
@@ -123,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_look_alike_are_one() {
+    fn equivalent_names_have_one_canonical_form() {
         for (one, other) in [
             ("Ann", "ann"),
             (" ann  lee ", "Ann Lee"),
@@ -140,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_cannot_be_seen_are_refused() {
+    fn invisible_and_confusable_names_are_rejected() {
         let long = "a".repeat(129);
         for name in [
             "",

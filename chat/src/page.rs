@@ -1,11 +1,11 @@
-//! The page: one file, which asks nobody else for anything.
+//! The web client: a single HTML file that loads no external resources.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use sha2::{Digest, Sha256};
 use std::sync::LazyLock;
 
-/// The page.
+/// The HTML of the web client.
 pub(crate) const PAGE: &str = include_str!("page.html");
 
 static POLICY: LazyLock<String> = LazyLock::new(|| {
@@ -22,7 +22,8 @@ static POLICY: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// What a browser may do with the page: run its own script and style, and connect to chat servers.
+/// Returns the page's Content Security Policy, which allows its inline script and style, and
+/// connections to chat servers.
 pub(crate) fn policy() -> &'static str {
     &POLICY
 }
@@ -32,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_asks_nobody_else() {
+    fn page_loads_no_external_resources() {
         for word in ["http://", "https://", "src=", "@import", "innerHTML", "document.write"] {
             assert!(!PAGE.contains(word), "the page has {word}");
         }

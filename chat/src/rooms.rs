@@ -1,9 +1,11 @@
-//! Rooms: who is in them, and what was said.
+//! Room operations: membership, history, edits, read markers, and reading a room's streams.
 
-use crate::calls::{Answer, Change, Member, Message, OwnRoom, Problem, RoomLine, Told};
-use crate::delivery::{Item, Place, Reading};
-use crate::links::{Fault, Kept, Links, Step};
-use crate::writer::{LOG_MAX, now, remember};
+use crate::cluster::{ChatTable, Fault, Links, Step};
+use crate::delivery::{Item, RoomPosition, RoomRead};
+use crate::protocol::{
+    Change, ChatError, ChatEvent, ChatResponse, Member, Message, OwnRoom, RoomSummary,
+};
+use crate::writer::{LOG_MAX, now, record_id};
 use crate::{keys, names};
 use axum::extract::ws::Utf8Bytes;
 use redis::aio::MultiplexedConnection;
@@ -13,50 +15,53 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter::repeat;
 use std::rc::Rc;
 
-/// Rooms that a user may be in, and may have made.
+/// The maximum number of rooms that a user may belong to, and also the maximum that a user may
+/// create.
 pub(crate) const ROOMS_MAX: u64 = 200;
 
-/// Users with whom one may talk alone.
-const TALKS_MAX: u64 = 1_000;
+/// The maximum number of direct conversations per user.
+const CONVERSATIONS_MAX: u64 = 1_000;
 
-/// Members of a room.
+/// The maximum number of members per room.
 pub(crate) const MEMBERS_MAX: u64 = 5_000;
 
-/// Members of whom is told whether they are here: the first ones by their names.
-const SHOWN_MAX: usize = 200;
+/// The number of members, in name order, for which the member list includes presence.
+const PRESENCE_SHOWN_MAX: usize = 200;
 
-/// Messages in a page of the history, and in one reading for those who hear a room.
+/// The maximum number of messages in a history page. `READING_MAX` limits the entries per stream in
+/// one read for subscribers.
 pub(crate) const PAGE_MAX: u16 = 100;
 const READING_MAX: usize = 100;
 
-/// Changes that a room keeps for clients that come back, about.
+/// The approximate number of changes that a room retains for reconnecting clients.
 const CHANGES_MAX: usize = 10_000;
 
-/// Edited texts that a room keeps: as many as it has messages.
+/// The maximum number of edited texts per room, equal to the number of messages retained.
 const EDITS_MAX: usize = LOG_MAX;
 
-/// Rooms in a list of all.
+/// The maximum length of the public room list.
 const LIST_MAX: usize = 100;
 
-/// How many rooms are compared with a pattern in one step, and how many steps there are: 800,000 rooms.
+/// The number of rooms scanned per shard in one step of a pattern search. With `STEPS_MAX` steps, a
+/// search covers up to 800,000 rooms.
 const STEP: usize = 1_000;
 const STEPS_MAX: usize = 100;
 
-/// How long somebody counts as writing, in seconds.
+/// How long a typing indicator lasts, in seconds.
 const TYPING_SECONDS: u64 = 6;
 
-/// An entry of a stream: its id, and its fields.
+/// A stream entry: its ID and its fields.
 pub(crate) type Entry = (String, BTreeMap<String, String>);
 
-/// What there is in streams, by their keys; none if that is nothing.
-type Found = Option<Vec<(String, Vec<Entry>)>>;
+/// The reply to `XREAD`: the entries of each stream by key, or `None` if there are no entries.
+type XreadReply = Option<Vec<(String, Vec<Entry>)>>;
 
-/// The number of a message or a change by the id of its entry, `0-57`.
+/// Returns the message or change number in an entry ID, such as 57 for `0-57`.
 pub(crate) fn number_of(id: &str) -> u64 {
     id.split_once('-').and_then(|(_, number)| number.parse().ok()).unwrap_or_default()
 }
 
-/// A message as its entry has it.
+/// Decodes a message from its stream entry.
 pub(crate) fn message((id, fields): &Entry) -> Message {
     let field = |name| fields.get(name).cloned().unwrap_or_default();
     let at = field("at").parse().unwrap_or_default();
@@ -64,78 +69,82 @@ pub(crate) fn message((id, fields): &Entry) -> Message {
     Message { number, by: field("by"), id: field("id"), text: field("text"), at, edited }
 }
 
-/// A change as its entry has it.
+/// Decodes a change from its stream entry.
 fn change((_, fields): &Entry) -> Option<Change> {
     let field = |name| fields.get(name).cloned().unwrap_or_default();
     let number = field("number").parse().unwrap_or_default();
     Some(match field("what").as_str() {
         "joined" => Change::Joined { who: field("who") },
         "left" => Change::Left { who: field("who") },
-        // Its text is looked up: it may have another one now, or be gone.
+        // The text is fetched separately, because the message may have been edited again or
+        // deleted.
         "edited" => Change::Edited { number, text: String::new() },
         "deleted" => Change::Deleted { number },
         _ => return None,
     })
 }
 
-/// The message that a change is about; 0 if it is about none.
-fn about(change: &Change) -> u64 {
+/// Returns the number of the message that a change refers to, or 0 if there is none.
+fn message_number(change: &Change) -> u64 {
     match change {
         Change::Edited { number, .. } | Change::Deleted { number } => *number,
         Change::Joined { .. } | Change::Left { .. } => 0,
     }
 }
 
-/// Adds a change to a room, and rings.
-fn tell(commands: &mut Pipeline, room: &str, change: &[(&str, &str)]) {
+/// Appends the commands that record a change in a room and notify its subscribers.
+fn publish(commands: &mut Pipeline, room: &str, change: &[(&str, &str)]) {
     commands.cmd("XADD").arg(keys::changes(room)).arg("MAXLEN").arg("~").arg(CHANGES_MAX);
     commands.arg("0-*").arg(change).ignore();
-    commands.cmd("PUBLISH").arg(keys::room_bell(room)).arg("").ignore();
+    commands.cmd("PUBLISH").arg(keys::room_channel(room)).arg("").ignore();
 }
 
-/// Tells a user's clients that its rooms have changed.
-fn ring(commands: &mut Pipeline, user: &str) {
-    commands.cmd("PUBLISH").arg(keys::user_bell(user)).arg("rooms").ignore();
+/// Appends the command that notifies a user's clients of a changed room list.
+fn notify_user(commands: &mut Pipeline, user: &str) {
+    commands.cmd("PUBLISH").arg(keys::user_channel(user)).arg("rooms").ignore();
 }
 
-/// The user's list of rooms in which a room is.
+/// Returns the key of the user's set that `room` belongs in: direct conversations or rooms.
 fn list_of(user: &str, room: &str) -> String {
-    if room.starts_with('@') { keys::talks_of(user) } else { keys::rooms_of(user) }
+    if room.starts_with('@') { keys::conversations_of(user) } else { keys::rooms_of(user) }
 }
 
-/// Makes a stream for a room's messages, without any, if there is none.
-fn begin_log(commands: &mut Pipeline, room: &str) {
+/// Appends the commands that create a room's empty message stream if it does not exist.
+fn create_log(commands: &mut Pipeline, room: &str) {
     let log = keys::log(room);
     commands.cmd("XGROUP").arg("CREATE").arg(&log).arg("none").arg("$").arg("MKSTREAM").ignore();
     commands.cmd("XGROUP").arg("DESTROY").arg(&log).arg("none").ignore();
 }
 
-/// Puts a user into a room.
+/// Appends the commands that add a user to a room, with `read` messages counted as read.
 fn add(commands: &mut Pipeline, room: &str, user: &str, read: u64) {
     commands.cmd("HSET").arg(keys::members(room)).arg(user).arg(now()).ignore();
     commands.cmd("ZADD").arg(keys::read(room)).arg("NX").arg(read).arg(user).ignore();
     commands.cmd("SADD").arg(list_of(user, room)).arg(room).ignore();
-    ring(commands, user);
+    notify_user(commands, user);
 }
 
-/// Takes a user out of a room, but for its own list of rooms.
+/// Appends the commands that remove a user from a room. The caller must update the user's own list
+/// of rooms.
 pub(crate) fn remove(commands: &mut Pipeline, room: &str, user: &str) {
     commands.cmd("HDEL").arg(keys::members(room)).arg(user).ignore();
-    // In a direct conversation the other one may go on: what it says is unread then.
+    // Keep the read marker in a direct conversation, so that the other user's later messages count
+    // as unread.
     if !room.starts_with('@') {
         commands.cmd("ZREM").arg(keys::read(room)).arg(user).ignore();
     }
-    // A message of the user's that is on its way sees this, and looks again.
-    remember(commands, &keys::sent(room, user), "");
-    tell(commands, room, &[("what", "left"), ("who", user)]);
+    // This write aborts any concurrent send by the user, which then rechecks membership.
+    record_id(commands, &keys::sent(room, user), "");
+    publish(commands, room, &[("what", "left"), ("who", user)]);
 }
 
-/// What there is of a stream of messages: the last number that was given, and the last entry.
+/// Appends the `XINFO` command that returns the message stream's last assigned ID and last entry.
 fn log_end(commands: &mut Pipeline, room: &str) {
     commands.cmd("XINFO").arg("STREAM").arg(keys::log(room));
 }
 
-/// The number of the last message, which may have been deleted, and when the last one was sent that is there.
+/// Parses the `XINFO` reply. Returns the number of the last message, even if it was deleted, and
+/// the time of the last remaining message.
 fn read_log_end(found: &Value) -> (u64, u64) {
     let found: BTreeMap<String, Value> = redis::from_redis_value(found.clone()).unwrap_or_default();
     let text = |name| found.get(name).map(|value| redis::from_redis_value::<String>(value.clone()));
@@ -145,12 +154,13 @@ fn read_log_end(found: &Value) -> (u64, u64) {
     (number, entry.and_then(Result::ok).map_or(0, |entry| message(&entry).at))
 }
 
-/// The last entry of a stream of changes.
+/// Appends the command that reads the last entry of a stream.
 fn last(commands: &mut Pipeline, stream: String) {
     commands.cmd("XREVRANGE").arg(stream).arg("+").arg("-").arg("COUNT").arg(1);
 }
 
-/// The number of the last of some entries in their order.
+/// Returns the number of the last of `entries`, which are in ascending order, or 0 if there are
+/// none.
 fn last_number_of(entries: &[Entry]) -> u64 {
     entries.last().map_or(0, |(id, _)| number_of(id))
 }
@@ -160,12 +170,12 @@ fn last_number(entries: &[Entry]) -> u64 {
 }
 
 impl Links {
-    /// Makes a room, with its first member.
-    pub(crate) async fn create(&self, user: &str, room: String) -> Result<Answer, Problem> {
+    /// Creates a room with `user` as its first member.
+    pub(crate) async fn create(&self, user: &str, room: String) -> Result<ChatResponse, ChatError> {
         if room.starts_with('@') {
-            return Err(Problem::invalid("the names of rooms do not begin with @".into()));
+            return Err(ChatError::invalid("the names of rooms do not begin with @".into()));
         }
-        // Known again if it is not known whether the room was made.
+        // A random marker lets a retry recognise its own earlier commit.
         let mark = crate::accounts::random();
         let watched = [keys::room(&room), keys::rooms_of(user), keys::user(user)];
         self.transact(&watched, async |connection| {
@@ -178,20 +188,21 @@ impl Links {
                 look.query_async(connection).await?;
             let (made, rooms, account, is_in) = found;
             check_account(account[0].is_some())?;
-            let answer = Answer::Room { room: room.clone() };
+            let answer = ChatResponse::Room { room: room.clone() };
             match &made[0] {
-                // A client that has lost the answer asks again.
+                // An earlier attempt created the room, or the creator is retrying after a lost
+                // response.
                 Some(known) if *known == mark || is_in && made[1].as_deref() == Some(user) => {
                     return Ok(Step::Answer(answer));
                 }
-                Some(_) => return Err(Problem::taken("there is such a room: join it").into()),
+                Some(_) => return Err(ChatError::taken("there is such a room: join it").into()),
                 None => {}
             }
             let count: u64 =
                 account[1].as_ref().and_then(|made| made.parse().ok()).unwrap_or_default();
             check_rooms(rooms)?;
             if count >= ROOMS_MAX {
-                return Err(Problem::limited(format!("you have made {ROOMS_MAX} rooms")).into());
+                return Err(ChatError::limited(format!("you have made {ROOMS_MAX} rooms")).into());
             }
             let mut commands = pipe();
             let made = [("mark", mark.as_str()), ("by", user)];
@@ -199,15 +210,15 @@ impl Links {
             commands.cmd("HINCRBY").arg(keys::user(user)).arg("made").arg(1).ignore();
             let active = keys::active(keys::shard(&room));
             commands.cmd("ZADD").arg(active).arg(now()).arg(&room).ignore();
-            begin_log(&mut commands, &room);
+            create_log(&mut commands, &room);
             add(&mut commands, &room, user, 0);
             Ok(Step::Commit(commands, answer))
         })
         .await
     }
 
-    /// Puts a user into a room that there is.
-    pub(crate) async fn join(&self, user: &str, room: String) -> Result<Answer, Problem> {
+    /// Adds a user to an existing room.
+    pub(crate) async fn join(&self, user: &str, room: String) -> Result<ChatResponse, ChatError> {
         let watched = [keys::room(&room), keys::rooms_of(user), keys::user(user)];
         self.transact(&watched, async |connection| {
             let mut look = pipe();
@@ -219,53 +230,53 @@ impl Links {
             let found: (bool, bool, u64, u64, bool) = look.query_async(connection).await?;
             let (exists, is_member, rooms, members, has_account) = found;
             check_account(has_account)?;
-            let answer = Answer::Room { room: room.clone() };
+            let answer = ChatResponse::Room { room: room.clone() };
             if is_member {
                 return Ok(Step::Answer(answer));
             }
             if !exists || room.starts_with('@') {
-                return Err(Problem::missing("there is no such room").into());
+                return Err(ChatError::missing("there is no such room").into());
             }
             check_rooms(rooms)?;
             if members >= MEMBERS_MAX {
                 let text = format!("the room is full: it has {MEMBERS_MAX} members");
-                return Err(Problem::limited(text).into());
+                return Err(ChatError::limited(text).into());
             }
             let mut look = pipe();
             log_end(&mut look, &room);
             let (log,): (Value,) = look.query_async(connection).await?;
             let mut commands = pipe();
-            // What is said while the user joins may count as unread.
+            // Messages sent while the user is joining may count as unread.
             add(&mut commands, &room, user, read_log_end(&log).0);
-            tell(&mut commands, &room, &[("what", "joined"), ("who", user)]);
+            publish(&mut commands, &room, &[("what", "joined"), ("who", user)]);
             Ok(Step::Commit(commands, answer))
         })
         .await
     }
 
-    /// Takes a user out of a room.
-    pub(crate) async fn leave(&self, user: &str, room: String) -> Result<Answer, Problem> {
+    /// Removes a user from a room.
+    pub(crate) async fn leave(&self, user: &str, room: String) -> Result<ChatResponse, ChatError> {
         let list = list_of(user, &room);
         self.transact(std::slice::from_ref(&list), async |connection| {
             let mut look = redis::cmd("SISMEMBER");
             let is_member: bool = look.arg(&list).arg(&room).query_async(connection).await?;
             if !is_member {
-                return Ok(Step::Answer(Answer::Done {}));
+                return Ok(Step::Answer(ChatResponse::Done {}));
             }
             let mut commands = pipe();
             remove(&mut commands, &room, user);
             commands.cmd("SREM").arg(&list).arg(&room).ignore();
-            ring(&mut commands, user);
-            Ok(Step::Commit(commands, Answer::Done {}))
+            notify_user(&mut commands, user);
+            Ok(Step::Commit(commands, ChatResponse::Done {}))
         })
         .await
     }
 
-    /// The room in which two users talk alone; it is made if there is none.
-    pub(crate) async fn direct(&self, user: &str, with: String) -> Result<Answer, Problem> {
+    /// Returns the room for a direct conversation between two users, creating it if necessary.
+    pub(crate) async fn direct(&self, user: &str, with: String) -> Result<ChatResponse, ChatError> {
         let room = names::direct(user, &with);
         let both = [user, with.as_str()];
-        let lists = both.map(keys::talks_of);
+        let lists = both.map(keys::conversations_of);
         let watched = [both.map(keys::user), lists.clone()].concat();
         self.transact(&watched, async |connection| {
             let mut look = pipe();
@@ -276,22 +287,23 @@ impl Links {
             }
             look.cmd("EXISTS").arg(keys::log(&room));
             let seen: Vec<u64> = look.query_async(connection).await?;
-            let answer = Answer::Room { room: room.clone() };
+            let answer = ChatResponse::Room { room: room.clone() };
             check_account(seen[0] > 0)?;
             if seen[3] == 0 {
-                return Err(Problem::missing("there is no such user").into());
+                return Err(ChatError::missing("there is no such user").into());
             }
             let is_in = [seen[1] > 0, seen[4] > 0];
             if is_in == [true; 2] {
                 return Ok(Step::Answer(answer));
             }
-            if seen[2].max(seen[5]) >= TALKS_MAX {
-                let text = format!("one of you has {TALKS_MAX} conversations: leave one first");
-                return Err(Problem::limited(text).into());
+            if seen[2].max(seen[5]) >= CONVERSATIONS_MAX {
+                let text =
+                    format!("one of you has {CONVERSATIONS_MAX} conversations: leave one first");
+                return Err(ChatError::limited(text).into());
             }
             let mut commands = pipe();
             if seen[6] == 0 {
-                begin_log(&mut commands, &room);
+                create_log(&mut commands, &room);
             }
             for (one, _) in both.iter().zip(is_in).filter(|(_, is_in)| !is_in) {
                 add(&mut commands, &room, one, 0);
@@ -301,15 +313,16 @@ impl Links {
         .await
     }
 
-    /// Whether a user is in a room.
-    pub(crate) async fn is_in(&self, user: &str, room: &str) -> Result<bool, Problem> {
+    /// Returns whether a user is a member of a room.
+    pub(crate) async fn is_member(&self, user: &str, room: &str) -> Result<bool, ChatError> {
         let mut look = pipe();
         look.cmd("HEXISTS").arg(keys::members(room)).arg(user);
-        self.ask::<(bool,)>(Kept::Surely, &look).await.map(|(is_in,)| is_in)
+        self.query::<(bool,)>(ChatTable::Durable, &look).await.map(|(is_in,)| is_in)
     }
 
-    /// The rooms that were active last, or those whose names match a pattern.
-    pub(crate) async fn rooms(&self, pattern: &str) -> Result<Answer, Problem> {
+    /// Returns the public rooms that match `pattern`, most recently active first. An empty pattern
+    /// matches all rooms.
+    pub(crate) async fn rooms(&self, pattern: &str) -> Result<ChatResponse, ChatError> {
         let mut found: Vec<Vec<(String, f64)>> = Vec::new();
         if pattern.is_empty() || pattern == "*" {
             let mut look = pipe();
@@ -317,7 +330,7 @@ impl Links {
                 let active = keys::active(shard);
                 look.cmd("ZREVRANGE").arg(active).arg(0).arg(LIST_MAX - 1).arg("WITHSCORES");
             }
-            found = self.ask(Kept::Surely, &look).await?;
+            found = self.query(ChatTable::Durable, &look).await?;
         } else {
             let mut cursors: Vec<(u32, u64)> = (0..keys::SHARDS).map(|shard| (shard, 0)).collect();
             for _ in 0..STEPS_MAX {
@@ -326,30 +339,31 @@ impl Links {
                     look.cmd("ZSCAN").arg(keys::active(*shard)).arg(cursor);
                     look.arg("MATCH").arg(pattern).arg("COUNT").arg(STEP);
                 }
-                let steps: Vec<(u64, Vec<(String, f64)>)> = self.ask(Kept::Surely, &look).await?;
+                let steps: Vec<(u64, Vec<(String, f64)>)> =
+                    self.query(ChatTable::Durable, &look).await?;
                 for ((_, cursor), (next, rooms)) in cursors.iter_mut().zip(steps) {
                     *cursor = next;
                     found.push(rooms);
                 }
                 cursors.retain(|(_, cursor)| *cursor > 0);
-                // Enough for a list: what matches too much is not gathered.
+                // Stop once the list is full, instead of collecting every match of a broad pattern.
                 if cursors.is_empty() || found.iter().map(Vec::len).sum::<usize>() >= LIST_MAX {
                     break;
                 }
             }
         }
-        let line = |(room, active)| RoomLine { room, active: active as u64 };
-        let mut rooms: Vec<RoomLine> = found.into_iter().flatten().map(line).collect();
+        let line = |(room, active)| RoomSummary { room, active: active as u64 };
+        let mut rooms: Vec<RoomSummary> = found.into_iter().flatten().map(line).collect();
         rooms.sort_by(|one, next| (next.active, &one.room).cmp(&(one.active, &next.room)));
         rooms.truncate(LIST_MAX);
-        Ok(Answer::Rooms { rooms })
+        Ok(ChatResponse::Rooms { rooms })
     }
 
-    /// The rooms that a user is in, the last active first.
-    pub(crate) async fn mine(&self, user: &str) -> Result<Answer, Problem> {
+    /// Returns the user's rooms, most recently active first.
+    pub(crate) async fn rooms_of(&self, user: &str) -> Result<ChatResponse, ChatError> {
         let mut look = pipe();
-        look.cmd("SUNION").arg(keys::rooms_of(user)).arg(keys::talks_of(user));
-        let (rooms,): (Vec<String>,) = self.ask(Kept::Surely, &look).await?;
+        look.cmd("SUNION").arg(keys::rooms_of(user)).arg(keys::conversations_of(user));
+        let (rooms,): (Vec<String>,) = self.query(ChatTable::Durable, &look).await?;
         let mut look = pipe();
         for room in &rooms {
             last(&mut look, keys::changes(room));
@@ -358,7 +372,7 @@ impl Links {
         }
         let mut mine = Vec::new();
         if !rooms.is_empty() {
-            let found: Vec<redis::Value> = self.ask(Kept::Surely, &look).await?;
+            let found: Vec<redis::Value> = self.query(ChatTable::Durable, &look).await?;
             for (room, found) in rooms.into_iter().zip(found.chunks_exact(3)) {
                 let changes: Vec<Entry> =
                     redis::from_redis_value(found[0].clone()).unwrap_or_default();
@@ -371,41 +385,41 @@ impl Links {
             }
         }
         mine.sort_by(|one, next| (next.active, &one.room).cmp(&(one.active, &next.room)));
-        Ok(Answer::Mine { mine })
+        Ok(ChatResponse::Mine { mine })
     }
 
-    /// Who is in a room, for one who is.
-    pub(crate) async fn members(&self, user: &str, room: &str) -> Result<Answer, Problem> {
+    /// Returns a room's members. Fails unless `user` is a member.
+    pub(crate) async fn members(&self, user: &str, room: &str) -> Result<ChatResponse, ChatError> {
         let mut look = pipe();
         look.cmd("HKEYS").arg(keys::members(room));
-        let (mut members,): (Vec<String>,) = self.ask(Kept::Surely, &look).await?;
+        let (mut members,): (Vec<String>,) = self.query(ChatTable::Durable, &look).await?;
         if !members.iter().any(|member| member == user) {
-            return Err(Problem::forbidden("you are not in this room"));
+            return Err(ChatError::forbidden("you are not in this room"));
         }
         members.sort_unstable();
         let mut look = pipe();
-        for member in members.iter().take(SHOWN_MAX) {
+        for member in members.iter().take(PRESENCE_SHOWN_MAX) {
             look.cmd("EXISTS").arg(keys::presence(member));
             look.cmd("EXISTS").arg(keys::typing(room, member));
         }
-        // Without them people can talk as well.
-        let seen: Vec<bool> = self.ask(Kept::Fleetingly, &look).await.unwrap_or_default();
+        // Presence is optional: if the lookup fails, show all members as offline.
+        let seen: Vec<bool> = self.query(ChatTable::Presence, &look).await.unwrap_or_default();
         let seen =
             seen.chunks_exact(2).map(|seen| (seen[0], seen[1])).chain(repeat((false, false)));
         let member = |(name, (online, typing))| Member { name, online, typing };
-        Ok(Answer::Members { members: members.into_iter().zip(seen).map(member).collect() })
+        Ok(ChatResponse::Members { members: members.into_iter().zip(seen).map(member).collect() })
     }
 
-    /// A page of messages, for a member.
+    /// Returns a page of a room's messages. Fails unless `user` is a member.
     pub(crate) async fn history(
         &self,
         user: &str,
         room: &str,
         (before, after): (Option<u64>, Option<u64>),
         limit: Option<u16>,
-    ) -> Result<Answer, Problem> {
+    ) -> Result<ChatResponse, ChatError> {
         let limit = limit.unwrap_or(50).clamp(1, PAGE_MAX);
-        // Nothing is before the first message, or behind the last number there can be.
+        // Clamp the bounds to the range of valid message numbers.
         let (before, after) =
             (before.map(|before| before.max(1)), after.map(|after| after.min(u64::MAX - 1)));
         let mut look = pipe();
@@ -421,9 +435,10 @@ impl Links {
             }
         };
         look.arg("COUNT").arg(limit);
-        let (is_member, entries): (bool, Vec<Entry>) = self.ask(Kept::Surely, &look).await?;
+        let (is_member, entries): (bool, Vec<Entry>) =
+            self.query(ChatTable::Durable, &look).await?;
         if !is_member {
-            return Err(Problem::forbidden("you are not in this room"));
+            return Err(ChatError::forbidden("you are not in this room"));
         }
         let more = entries.len() == usize::from(limit);
         let mut messages: Vec<Message> = entries.iter().map(message).collect();
@@ -432,26 +447,27 @@ impl Links {
             let mut look = pipe();
             let numbers: Vec<u64> = messages.iter().map(|message| message.number).collect();
             look.cmd("HMGET").arg(keys::edits(room)).arg(numbers);
-            let (edits,): (Vec<Option<String>>,) = self.ask(Kept::Surely, &look).await?;
+            let (edits,): (Vec<Option<String>>,) = self.query(ChatTable::Durable, &look).await?;
             for (message, edit) in messages.iter_mut().zip(edits) {
                 if let Some(text) = edit {
                     (message.text, message.edited) = (text, true);
                 }
             }
         }
-        Ok(Answer::Messages { messages, more })
+        Ok(ChatResponse::Messages { messages, more })
     }
 
-    /// Gives a message of the user's own another text, or takes it away.
+    /// Replaces the text of one of the user's own messages, or deletes the message if `text` is
+    /// `None`.
     pub(crate) async fn change(
         &self,
         user: &str,
         room: &str,
         number: u64,
         text: Option<String>,
-    ) -> Result<Answer, Problem> {
+    ) -> Result<ChatResponse, ChatError> {
         let id = format!("0-{number}");
-        // Only what may stand in its way: a message that comes meanwhile does not.
+        // Do not watch the message stream, so that other users' new messages cause no conflict.
         self.transact(&[keys::sent(room, user), keys::edits(room)], async |connection| {
             let mut look = pipe();
             look.cmd("HEXISTS").arg(keys::members(room)).arg(user);
@@ -461,115 +477,118 @@ impl Links {
             let found: (bool, Vec<Entry>, usize, bool) = look.query_async(connection).await?;
             let (is_member, entry, edits, is_edited) = found;
             if !is_member {
-                return Err(Problem::forbidden("you are not in this room").into());
+                return Err(ChatError::forbidden("you are not in this room").into());
             }
             let Some(message) = entry.first().map(message) else {
                 return match text {
-                    // It is gone, as it should be.
-                    None => Ok(Step::Answer(Answer::Done {})),
-                    Some(_) => Err(Problem::missing("there is no such message").into()),
+                    // Deleting a missing message succeeds, which makes deletion idempotent.
+                    None => Ok(Step::Answer(ChatResponse::Done {})),
+                    Some(_) => Err(ChatError::missing("there is no such message").into()),
                 };
             };
             if message.by != user {
-                return Err(Problem::forbidden("this message is not yours").into());
+                return Err(ChatError::forbidden("this message is not yours").into());
             }
             let (mut commands, number) = (pipe(), number.to_string());
             match &text {
                 Some(text) => {
                     if edits >= EDITS_MAX && !is_edited {
-                        forget_edits(connection, &mut commands, room).await?;
+                        prune_edits(connection, &mut commands, room).await?;
                     }
                     commands.cmd("HSET").arg(keys::edits(room)).arg(&number).arg(text).ignore();
-                    tell(&mut commands, room, &[("what", "edited"), ("number", &*number)]);
+                    publish(&mut commands, room, &[("what", "edited"), ("number", &*number)]);
                 }
                 None => {
                     commands.cmd("XDEL").arg(keys::log(room)).arg(&id).ignore();
                     commands.cmd("HDEL").arg(keys::edits(room)).arg(&number).ignore();
-                    tell(&mut commands, room, &[("what", "deleted"), ("number", &*number)]);
+                    publish(&mut commands, room, &[("what", "deleted"), ("number", &*number)]);
                 }
             }
-            Ok(Step::Commit(commands, Answer::Done {}))
+            Ok(Step::Commit(commands, ChatResponse::Done {}))
         })
         .await
     }
 
-    /// A member has read all messages up to this one.
+    /// Marks all messages up to `number` as read by a member.
     pub(crate) async fn mark_read(
         &self,
         user: &str,
         room: &str,
         number: u64,
-    ) -> Result<Answer, Problem> {
-        if !self.is_in(user, room).await? {
-            return Err(Problem::forbidden("you are not in this room"));
+    ) -> Result<ChatResponse, ChatError> {
+        if !self.is_member(user, room).await? {
+            return Err(ChatError::forbidden("you are not in this room"));
         }
         let mut look = pipe();
         log_end(&mut look, room);
         look.cmd("XRANGE").arg(keys::log(room)).arg(format!("(0-{}", number.min(u64::MAX - 1)));
         look.arg("+").arg("COUNT").arg(PAGE_MAX);
-        let (log, rest): (Value, Vec<Entry>) = self.ask(Kept::Surely, &look).await?;
+        let (log, rest): (Value, Vec<Entry>) = self.query(ChatTable::Durable, &look).await?;
         let unread = rest.iter().filter(|entry| message(entry).by != user).count() as u64;
-        // With a longer rest its own messages are not told from the others'.
+        // If a full page or more follows, the user's own later messages are not excluded from the
+        // unread count.
         let read = match rest.len() < usize::from(PAGE_MAX) {
-            // One may have come between the two looks.
+            // A message may have arrived between the two reads.
             true => read_log_end(&log).0.max(last_number_of(&rest)).saturating_sub(unread),
             false => number,
         };
-        // XX: who has left is not counted again.
+        // `XX` avoids adding a marker for a user that has left in the meantime.
         let mut mark = pipe();
         mark.cmd("ZADD").arg(keys::read(room)).arg("XX").arg("GT").arg(read).arg(user).ignore();
-        self.ask::<()>(Kept::Surely, &mark).await?;
-        Ok(Answer::Done {})
+        self.query::<()>(ChatTable::Durable, &mark).await?;
+        Ok(ChatResponse::Done {})
     }
 
-    /// A member is writing something.
-    pub(crate) async fn typing(&self, user: &str, room: &str) -> Result<Answer, Problem> {
-        if !self.is_in(user, room).await? {
-            return Err(Problem::forbidden("you are not in this room"));
+    /// Records and announces that a member is typing.
+    pub(crate) async fn typing(&self, user: &str, room: &str) -> Result<ChatResponse, ChatError> {
+        if !self.is_member(user, room).await? {
+            return Err(ChatError::forbidden("you are not in this room"));
         }
-        let mut tell = pipe();
+        let mut publish = pipe();
         let key = keys::typing(room, user);
-        tell.cmd("SET").arg(key).arg(1).arg("EX").arg(TYPING_SECONDS).ignore();
-        tell.cmd("PUBLISH").arg(keys::room_bell(room)).arg(user).ignore();
-        self.ask::<()>(Kept::Fleetingly, &tell).await?;
-        Ok(Answer::Done {})
+        publish.cmd("SET").arg(key).arg(1).arg("EX").arg(TYPING_SECONDS).ignore();
+        publish.cmd("PUBLISH").arg(keys::room_channel(room)).arg(user).ignore();
+        self.query::<()>(ChatTable::Presence, &publish).await?;
+        Ok(ChatResponse::Done {})
     }
 
-    /// Where a room is now.
-    pub(crate) async fn place(&self, room: &str) -> Result<Place, Problem> {
+    /// Returns the current end position of a room's streams.
+    pub(crate) async fn position(&self, room: &str) -> Result<RoomPosition, ChatError> {
         let mut look = pipe();
         for stream in [keys::log(room), keys::changes(room)] {
             last(&mut look, stream);
         }
-        let (log, changes): (Vec<Entry>, Vec<Entry>) = self.ask(Kept::Surely, &look).await?;
-        Ok(Place { log: last_number(&log), changes: last_number(&changes) })
+        let (log, changes): (Vec<Entry>, Vec<Entry>) =
+            self.query(ChatTable::Durable, &look).await?;
+        Ok(RoomPosition { log: last_number(&log), changes: last_number(&changes) })
     }
 
-    /// Those of some rooms of one shard that have more than a client has.
-    pub(crate) async fn with_news(
+    /// Returns the rooms that have entries after their given positions. All `rooms` belong to one
+    /// shard.
+    pub(crate) async fn with_new_entries(
         &self,
-        rooms: &[(Rc<str>, Place)],
-    ) -> Result<Vec<Rc<str>>, Problem> {
+        rooms: &[(Rc<str>, RoomPosition)],
+    ) -> Result<Vec<Rc<str>>, ChatError> {
         let streams = |room: &Rc<str>| [keys::log(room), keys::changes(room)];
         let keys: Vec<String> = rooms.iter().flat_map(|(room, _)| streams(room)).collect();
         let ids = rooms.iter().flat_map(|(_, at)| [at.log, at.changes]);
         let ids: Vec<String> = ids.map(|number| format!("0-{number}")).collect();
         let mut look = pipe();
         look.cmd("XREAD").arg("COUNT").arg(1).arg("STREAMS").arg(&keys).arg(ids);
-        let (found,): (Found,) = self.ask(Kept::Surely, &look).await?;
+        let (found,): (XreadReply,) = self.query(ChatTable::Durable, &look).await?;
         let found: BTreeSet<String> = found.into_iter().flatten().map(|(key, _)| key).collect();
         let has_news = |room: &&Rc<str>| streams(room).iter().any(|key| found.contains(key));
         Ok(rooms.iter().map(|(room, _)| room).filter(has_news).cloned().collect())
     }
 
-    /// What has happened in a room since: messages and changes of one moment. With a user, only if it is a member
-    /// then.
-    pub(crate) async fn read_on(
+    /// Atomically reads a room's messages and changes after `at`. If `user` is given, the same
+    /// transaction checks membership, and the result is `None` for a non-member.
+    pub(crate) async fn read_after(
         &self,
         room: &str,
-        at: Place,
+        at: RoomPosition,
         user: Option<&str>,
-    ) -> Result<Option<Reading<Utf8Bytes>>, Problem> {
+    ) -> Result<Option<RoomRead<Utf8Bytes>>, ChatError> {
         let streams = [keys::log(room), keys::changes(room)];
         let after = [format!("0-{}", at.log), format!("0-{}", at.changes)];
         let mut look = pipe();
@@ -577,9 +596,9 @@ impl Links {
             look.atomic().cmd("HEXISTS").arg(keys::members(room)).arg(user);
         }
         look.cmd("XREAD").arg("COUNT").arg(READING_MAX).arg("STREAMS").arg(&streams).arg(&after);
-        let (is_member, mut found): (bool, Found) = match user {
-            Some(_) => self.ask(Kept::Surely, &look).await?,
-            None => (true, self.ask::<(Found,)>(Kept::Surely, &look).await?.0),
+        let (is_member, mut found): (bool, XreadReply) = match user {
+            Some(_) => self.query(ChatTable::Durable, &look).await?,
+            None => (true, self.query::<(XreadReply,)>(ChatTable::Durable, &look).await?.0),
         };
         let mut entries = |stream: &String| -> Vec<Entry> {
             let found = found.iter_mut().flatten().find(|(name, _)| name == stream);
@@ -601,17 +620,20 @@ impl Links {
             Change::Deleted { number } => Some(*number),
             _ => None,
         });
-        let mut reading = Reading {
+        let mut reading = RoomRead {
             deleted: deleted.collect(),
             left: left.collect(),
             members: None,
             more: is_cut(&log) || changes.len() == READING_MAX,
             items: Vec::new(),
         };
-        // A change waits for the message that it is about.
-        let is_known = |(_, change): &&(u64, Change)| !is_cut(&log) || about(change) <= end;
+        // If the messages were truncated, stop at the first change that refers to a message not yet
+        // read.
+        let is_known =
+            |(_, change): &&(u64, Change)| !is_cut(&log) || message_number(change) <= end;
         let known = changes.iter().take_while(is_known).count();
-        // Who comes back gets messages as they are now; others get them as they were, and then the changes.
+        // A client that is catching up gets the current text of each message. Live subscribers get
+        // the original text, followed by the edits.
         let edited = |(_, change): &(u64, Change)| match change {
             Change::Edited { number, .. } => Some(*number),
             _ => None,
@@ -622,11 +644,11 @@ impl Links {
         }
         if !numbers.is_empty() || changes.len() == READING_MAX {
             let mut look = pipe();
-            // With a number that no message has: there has to be one.
+            // `HMGET` needs at least one field, so include 0, which no message uses.
             look.cmd("HMGET").arg(keys::edits(room)).arg(0).arg(&numbers);
             look.cmd("HKEYS").arg(keys::members(room));
             let found: (Vec<Option<String>>, BTreeSet<String>) =
-                self.ask(Kept::Surely, &look).await?;
+                self.query(ChatTable::Durable, &look).await?;
             let (texts, members) = found;
             reading.members = (changes.len() == READING_MAX).then_some(members);
             let texts = numbers.iter().zip(texts.into_iter().skip(1));
@@ -645,7 +667,7 @@ impl Links {
     }
 }
 
-/// What clients are told of messages, and then of changes.
+/// Encodes the messages, followed by the changes, as frames for clients.
 fn items(
     room: &str,
     messages: Vec<Message>,
@@ -653,8 +675,8 @@ fn items(
     texts: &BTreeMap<u64, String>,
 ) -> Vec<Item<Utf8Bytes>> {
     let messages = messages.into_iter().map(|message| Item {
-        place: Place { log: message.number, changes: 0 },
-        frame: frame(&Told::Message { room: room.to_owned(), message }),
+        place: RoomPosition { log: message.number, changes: 0 },
+        frame: frame(&ChatEvent::Message { room: room.to_owned(), message }),
     });
     let changes = changes.iter().map(|(number, change)| {
         let what = match change {
@@ -664,14 +686,15 @@ fn items(
             },
             other => other.clone(),
         };
-        let told = Told::Change { room: room.to_owned(), change: *number, what };
-        Item { place: Place { log: 0, changes: *number }, frame: frame(&told) }
+        let told = ChatEvent::Change { room: room.to_owned(), change: *number, what };
+        Item { place: RoomPosition { log: 0, changes: *number }, frame: frame(&told) }
     });
     messages.chain(changes).collect()
 }
 
-/// Makes room for another edited text: those of messages that the room does not keep any more go.
-async fn forget_edits(
+/// Frees space for an edit by deleting the edited texts of messages that were trimmed from the
+/// stream. Fails if there are none.
+async fn prune_edits(
     connection: &mut MultiplexedConnection,
     commands: &mut Pipeline,
     room: &str,
@@ -684,28 +707,28 @@ async fn forget_edits(
     let old: Vec<u64> = edits.into_iter().filter(|number| *number < first).collect();
     if old.is_empty() {
         let text = "too many messages of this room were edited";
-        return Err(Problem::limited(text.into()).into());
+        return Err(ChatError::limited(text.into()).into());
     }
     commands.cmd("HDEL").arg(keys::edits(room)).arg(old).ignore();
     Ok(())
 }
 
-/// Something to tell, as clients get it.
+/// Serialises an event or response as a JSON text frame.
 pub(crate) fn frame(told: &impl Serialize) -> Utf8Bytes {
-    // These types have nothing that JSON lacks.
+    // These types always serialise to JSON.
     serde_json::to_string(told).unwrap_or_default().into()
 }
 
-fn check_account(exists: bool) -> Result<(), Problem> {
+fn check_account(exists: bool) -> Result<(), ChatError> {
     match exists {
         true => Ok(()),
-        false => Err(Problem::unauthorized("the account was deleted")),
+        false => Err(ChatError::unauthorized("the account was deleted")),
     }
 }
 
-fn check_rooms(rooms: u64) -> Result<(), Problem> {
+fn check_rooms(rooms: u64) -> Result<(), ChatError> {
     match rooms < ROOMS_MAX {
         true => Ok(()),
-        false => Err(Problem::limited(format!("you are in {ROOMS_MAX} rooms: leave one first"))),
+        false => Err(ChatError::limited(format!("you are in {ROOMS_MAX} rooms: leave one first"))),
     }
 }

@@ -1,9 +1,9 @@
-//! Runs a chat server until it is told to stop.
+//! Runs a chat server until the process receives a stop signal.
 
-use crate::calls::Problem;
-use crate::http::{Arrival, Asker, Gate, router};
-use crate::site::{Settings, Site};
-use crate::socket::converse;
+use crate::http::{ChatHttpState, ChatRequester, ClientInput, router};
+use crate::protocol::ChatError;
+use crate::service::{ChatServer, Settings};
+use crate::socket::handle_socket;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
@@ -23,35 +23,35 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::sleep;
 use tokio_io_timeout::TimeoutStream;
 
-/// Requests that wait for the thread that serves.
+/// The capacity of the queue from the HTTP handlers to the dispatch task.
 const ARRIVALS_MAX: usize = 4_096;
 
-/// How long a connection may take to say what it wants, and to say it again.
-const HEAD_FOR: Duration = Duration::from_secs(10);
+/// The timeout for receiving the headers of each request, including the idle time between requests.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a client may leave unread what is written to it.
-const UNREAD_FOR: Duration = Duration::from_secs(30);
+/// How long a write may stay blocked because the client is not reading.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Rest when there is nothing to accept with.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The delay after a failed accept, for example when descriptors have run out.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// What those beyond the limit are told.
-const CROWDED: &[u8] =
+/// The response to connections over the limit.
+const TOO_MANY_CONNECTIONS: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 
-/// Listens for clients.
+/// Binds the listener for clients.
 ///
 /// # Errors
-/// When the address is none, or taken.
+/// Fails if the address is invalid or in use.
 pub fn listen(address: &str) -> Result<std::net::TcpListener, String> {
     let listener = std::net::TcpListener::bind(address);
     listener.map_err(|error| format!("cannot listen on {address}: {error}"))
 }
 
-/// Serves until SIGINT or SIGTERM. `ready` is called with the address once clients can come.
+/// Serves until SIGINT or SIGTERM. Calls `ready` with the server's URL once it accepts clients.
 ///
 /// # Errors
-/// When the address of a node is none.
+/// Fails if the advertised URL or the address of a node is invalid.
 pub fn serve(
     listener: std::net::TcpListener,
     settings: &Settings,
@@ -76,11 +76,11 @@ pub fn serve(
             }
         };
         let (tell_origins, origins) = watch::channel(Arc::default());
-        let site = Site::start(settings, address.clone(), tell_origins)?;
+        let site = ChatServer::start(settings, address.clone(), tell_origins)?;
         let (arrivals, arrived) = mpsc::channel(ARRIVALS_MAX);
         actix_rt::spawn(receive(site, arrived));
-        let places = Arc::new(Semaphore::new(settings.connections));
-        actix_rt::spawn(accept(listener, router(Gate { arrivals, origins }), places));
+        let permits = Arc::new(Semaphore::new(settings.connections));
+        actix_rt::spawn(accept(listener, router(ChatHttpState { arrivals, origins }), permits));
         ready(&address);
         tokio::select! {
             _ = interrupt.recv() => {}
@@ -90,26 +90,29 @@ pub fn serve(
     })
 }
 
-async fn receive(site: Rc<Site>, mut arrivals: mpsc::Receiver<Arrival>) {
+async fn receive(site: Rc<ChatServer>, mut arrivals: mpsc::Receiver<ClientInput>) {
     let mut last = 0;
     while let Some(arrival) = arrivals.recv().await {
         let site = site.clone();
         match arrival {
-            Arrival::Socket(from, socket) => {
+            ClientInput::Socket(from, socket) => {
                 last += 1;
-                actix_rt::spawn(converse(site, *socket, (last, from)));
+                actix_rt::spawn(handle_socket(site, *socket, (last, from)));
             }
-            Arrival::Call(Asker { token, from }, call, reply) => {
+            ClientInput::Call(ChatRequester { token, from }, call, reply) => {
                 drop(actix_rt::spawn(async move {
                     let outcome = async {
-                        if call.begins() {
-                            return site.begin(call, from, false).await.map(|(answer, _)| answer);
+                        if call.is_login() {
+                            return site
+                                .authenticate(call, from, false)
+                                .await
+                                .map(|(answer, _)| answer);
                         }
-                        let log_in = || Problem::unauthorized("log in: POST /api/sessions");
+                        let log_in = || ChatError::unauthorized("log in: POST /api/sessions");
                         let session = site.session(&token.ok_or_else(log_in)?).await?;
                         site.call(&session, (None, from), call).await
                     };
-                    // The client may have gone.
+                    // The client may have disconnected.
                     let _ = reply.send(outcome.await);
                 }))
             }
@@ -117,56 +120,59 @@ async fn receive(site: Rc<Site>, mut arrivals: mpsc::Receiver<Arrival>) {
     }
 }
 
-async fn accept(listener: TcpListener, router: axum::Router, places: Arc<Semaphore>) {
+async fn accept(listener: TcpListener, router: axum::Router, permits: Arc<Semaphore>) {
     loop {
         let (stream, from) = match listener.accept().await {
             Ok((stream, from)) => (stream, from.ip()),
             Err(error) => {
                 log::warn!(target: "chat", "cannot accept a connection: {error}");
-                sleep(PAUSE).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
-        match places.clone().try_acquire_owned() {
-            Ok(place) => drop(actix_rt::spawn(attend((stream, from), router.clone(), place))),
-            Err(_) => turn_away(stream),
+        match permits.clone().try_acquire_owned() {
+            Ok(permit) => {
+                drop(actix_rt::spawn(handle_connection((stream, from), router.clone(), permit)))
+            }
+            Err(_) => reject(stream),
         }
     }
 }
 
-/// Tells a client that there are too many, if it hears that at once.
-fn turn_away(stream: TcpStream) {
+/// Rejects a connection over the limit, with a best-effort 503 response.
+fn reject(stream: TcpStream) {
     if let Ok(mut stream) = stream.into_std() {
-        let _ = stream.write(CROWDED);
+        let _ = stream.write(TOO_MANY_CONNECTIONS);
     }
 }
 
-/// The address that a proxy of this machine names: the last one that it has added.
-fn behind_proxy(from: IpAddr, headers: &hyper::HeaderMap) -> Option<IpAddr> {
+/// Returns the client address that a local proxy appended to `X-Forwarded-For`. The header is
+/// trusted only on connections from loopback.
+fn forwarded_address(from: IpAddr, headers: &hyper::HeaderMap) -> Option<IpAddr> {
     let named = headers.get_all("x-forwarded-for").iter().next_back()?.to_str().ok()?;
     let last = named.rsplit(',').next()?.trim().parse().ok();
     last.filter(|_| from.is_loopback())
 }
 
-async fn attend(
+async fn handle_connection(
     (stream, from): (TcpStream, IpAddr),
     router: axum::Router,
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 ) {
-    // Messages are short, and each is to arrive at once.
+    // Messages are short and latency-sensitive, so disable Nagle's algorithm.
     let _ = stream.set_nodelay(true);
     let mut stream = TimeoutStream::new(stream);
-    stream.set_write_timeout(Some(UNREAD_FOR));
-    let stream = Placed { stream: Box::pin(stream), _place: place };
+    stream.set_write_timeout(Some(WRITE_TIMEOUT));
+    let stream = CountedStream { stream: Box::pin(stream), _permit: permit };
     let router = TowerToHyperService::new(router);
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
-        let from = behind_proxy(from, request.headers()).unwrap_or(from);
+        let from = forwarded_address(from, request.headers()).unwrap_or(from);
         request.extensions_mut().insert(from);
         router.call(request)
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_FOR)
+        .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(16 << 10)
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
@@ -175,13 +181,13 @@ async fn attend(
     }
 }
 
-/// A connection, and its place among those that there may be: it has it for as long as it lasts.
-struct Placed {
+/// A stream that holds a connection permit until it is dropped.
+struct CountedStream {
     stream: Pin<Box<TimeoutStream<TcpStream>>>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl AsyncRead for Placed {
+impl AsyncRead for CountedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -191,7 +197,7 @@ impl AsyncRead for Placed {
     }
 }
 
-impl AsyncWrite for Placed {
+impl AsyncWrite for CountedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -1,11 +1,11 @@
-//! A client on a WebSocket: it asks, is answered, and is told what happens in its rooms.
+//! Serves one WebSocket client: executes its requests and pushes the events of its rooms.
 
 use crate::accounts::Session;
-use crate::calls::{Answer, Asked, Call, Problem};
 use crate::delivery::SocketId;
-use crate::hub::UNREAD_MAX;
+use crate::hub::QUEUED_FRAMES_MAX;
+use crate::protocol::{Call, ChatError, ChatResponse, SocketRequest};
 use crate::rooms::frame;
-use crate::site::Site;
+use crate::service::ChatServer;
 use axum::body::Bytes;
 use axum::extract::ws::{CloseFrame, Message, Utf8Bytes, WebSocket, close_code};
 use futures::stream::FuturesUnordered;
@@ -18,41 +18,42 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-/// Calls of one client that are under way; the next one is read when one of them has ended.
+/// The maximum number of concurrent requests per client. At the limit, the server stops reading
+/// until one completes.
 const CALLS_MAX: usize = 64;
 
-/// How often a client is asked whether it is there. It is closed when it says nothing for twice as long, and
-/// when it has not said who it is by then.
-const PING: Duration = Duration::from_secs(20);
+/// The ping interval. A client is disconnected if it is silent for a whole interval after a ping,
+/// or has not authenticated when the first ping is due.
+const PING_INTERVAL: Duration = Duration::from_secs(20);
 
-/// How long a client may take to read what is written to it.
-const UNREAD_FOR: Duration = Duration::from_secs(20);
+/// How long a write may stay blocked because the client is not reading.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Serialize)]
 struct Answered<'a> {
     answer: u64,
     #[serde(flatten)]
-    outcome: &'a Answer,
+    outcome: &'a ChatResponse,
 }
 
 #[derive(Serialize)]
 struct Refused<'a> {
     answer: u64,
     #[serde(flatten)]
-    problem: &'a Problem,
+    problem: &'a ChatError,
 }
 
-/// What a client gets for a call.
-fn reply(ask: u64, outcome: &Result<Answer, Problem>) -> Utf8Bytes {
+/// Encodes the response to the request with the ID `ask`.
+fn reply(ask: u64, outcome: &Result<ChatResponse, ChatError>) -> Utf8Bytes {
     match outcome {
         Ok(outcome) => frame(&Answered { answer: ask, outcome }),
         Err(problem) => frame(&Refused { answer: ask, problem }),
     }
 }
 
-/// Serves a client until one of both has enough.
-pub(crate) async fn converse(
-    site: Rc<Site>,
+/// Serves a client until either side closes the connection.
+pub(crate) async fn handle_socket(
+    site: Rc<ChatServer>,
     mut socket: WebSocket,
     (id, from): (SocketId, IpAddr),
 ) {
@@ -60,46 +61,47 @@ pub(crate) async fn converse(
     site.disconnect(id);
     if let Err(Some((code, why))) = ended {
         let close = Message::Close(Some(CloseFrame { code, reason: why.into() }));
-        // It may not read this either.
-        let _ = timeout(UNREAD_FOR, socket.send(close)).await;
+        // The client may not be reading, so the close frame needs a timeout too.
+        let _ = timeout(WRITE_TIMEOUT, socket.send(close)).await;
     }
 }
 
-/// Why a connection is closed by us.
+/// The code and reason of a close frame that the server sends.
 type Closing = (u16, &'static str);
 
 async fn serve(
-    site: &Rc<Site>,
+    site: &Rc<ChatServer>,
     socket: &mut WebSocket,
     (id, from): (SocketId, IpAddr),
 ) -> Result<Infallible, Option<Closing>> {
-    // The hub has the only other end once the client has said who it is, and drops it when that is over.
-    let (outlet, mut frames) = mpsc::channel::<Utf8Bytes>(UNREAD_MAX);
+    // After authentication the hub owns the only sender. It drops the sender to disconnect the
+    // client.
+    let (outlet, mut frames) = mpsc::channel::<Utf8Bytes>(QUEUED_FRAMES_MAX);
     let mut outlet = Some(outlet);
     let mut session: Option<Session> = None;
     let mut calls = FuturesUnordered::new();
-    let mut pings = interval(PING);
+    let mut pings = interval(PING_INTERVAL);
     pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
     pings.reset();
     let (mut is_there, mut begins) = (true, false);
     loop {
         tokio::select! {
             biased;
-            // First, so that calls begin in the order in which they came.
+            // Poll this branch first, so that requests start in the order in which they arrived.
             Some((ask, began, outcome)) = calls.next() => {
                 let outcome = match outcome {
                     Ok(Done::Answer(answer)) => Ok(answer),
-                    Ok(Done::Begun(answer, begun)) => match outlet.take() {
+                    Ok(Done::LoggedIn(answer, begun)) => match outlet.take() {
                         Some(outlet) => {
                             let connected = site.connect(id, &begun, outlet);
                             session = Some(begun);
                             connected.map(|()| answer)
                         }
-                        None => Err(Problem::invalid("this connection has a user".into())),
+                        None => Err(ChatError::invalid("this connection has a user".into())),
                     },
                     Err(problem) => Err(problem),
                 };
-                // Who was refused may try again.
+                // Allow another login attempt after a failed one.
                 if began && session.is_none() {
                     begins = false;
                 }
@@ -108,17 +110,18 @@ async fn serve(
             frame = frames.recv() => match frame {
                 Some(frame) => write(socket, frame, &mut frames).await?,
                 None => {
-                    // What was asked before, the end of the session perhaps, is answered still.
+                    // Still respond to the requests in progress. One of them may be the logout that
+                    // ended the session.
                     let answer = async {
                         while let Some((ask, _, outcome)) = calls.next().await {
                             let outcome = outcome.map(|done| match done {
-                                Done::Answer(answer) | Done::Begun(answer, _) => answer,
+                                Done::Answer(answer) | Done::LoggedIn(answer, _) => answer,
                             });
                             write(socket, reply(ask, &outcome), &mut frames).await?;
                         }
                         Ok::<(), Option<Closing>>(())
                     };
-                    let _ = timeout(UNREAD_FOR, answer).await;
+                    let _ = timeout(WRITE_TIMEOUT, answer).await;
                     return Err(Some((close_code::POLICY, "the session is over, or you do not read")));
                 }
             },
@@ -137,19 +140,19 @@ async fn serve(
                         return Err(Some((close_code::UNSUPPORTED, "frames are text")));
                     }
                     Some(Ok(Message::Ping(_) | Message::Pong(_))) => continue,
-                    // Too long, or no WebSocket: it was told by the library.
+                    // The library has already handled oversized frames and protocol errors.
                     Some(Ok(Message::Close(_)) | Err(_)) | None => return Err(None),
                 };
                 match serde_json::from_str(&text) {
-                    Ok(Asked { ask, call }) => {
-                        // Passwords take time: one after the other.
-                        let is_second = call.begins() && std::mem::replace(&mut begins, true);
-                        let who = if is_second { Who::Known } else { Who::of(session.clone()) };
-                        calls.push(carry_out(site.clone(), who, (id, from), ask, call));
+                    Ok(SocketRequest { ask, call }) => {
+                        // Password hashing is expensive, so allow only one login at a time.
+                        let is_second = call.is_login() && std::mem::replace(&mut begins, true);
+                        let auth = if is_second { SocketAuth::DuplicateLogin } else { SocketAuth::of(session.clone()) };
+                        calls.push(execute(site.clone(), auth, (id, from), ask, call));
                     }
                     Err(error) => {
-                        // Without a number that could be answered.
-                        let problem = Problem::invalid(format!("this is no call: {error}"));
+                        // The error has no request ID, because the request could not be parsed.
+                        let problem = ChatError::invalid(format!("this is no call: {error}"));
                         write(socket, frame(&problem), &mut frames).await?;
                     }
                 }
@@ -158,7 +161,7 @@ async fn serve(
     }
 }
 
-/// Writes a frame, and those that have come together behind it.
+/// Writes `frame` and all other queued frames, then flushes once.
 async fn write(
     socket: &mut WebSocket,
     frame: Utf8Bytes,
@@ -171,17 +174,17 @@ async fn write(
         }
         socket.flush().await
     };
-    within(write).await
+    with_write_timeout(write).await
 }
 
 async fn send(socket: &mut WebSocket, message: Message) -> Result<(), Option<Closing>> {
-    within(socket.send(message)).await
+    with_write_timeout(socket.send(message)).await
 }
 
-async fn within(
+async fn with_write_timeout(
     write: impl Future<Output = Result<(), axum::Error>>,
 ) -> Result<(), Option<Closing>> {
-    match timeout(UNREAD_FOR, write).await {
+    match timeout(WRITE_TIMEOUT, write).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err(None),
         Err(_) => {
@@ -190,48 +193,48 @@ async fn within(
     }
 }
 
-/// What came of a call.
+/// The result of a successful request. A login also returns its session.
 enum Done {
-    Answer(Answer),
-    Begun(Answer, Session),
+    Answer(ChatResponse),
+    LoggedIn(ChatResponse, Session),
 }
 
-/// Who asks on a connection.
-enum Who {
-    /// It has not said so.
-    Stranger,
-    /// The user of this session.
+/// The authentication state of a connection when a request arrives.
+enum SocketAuth {
+    /// The client has not authenticated.
+    Anonymous,
+    /// The client is authenticated with this session.
     User(Session),
-    /// It says so again, or for the second time at once.
-    Known,
+    /// The request is a login, but another login has already succeeded or is in progress.
+    DuplicateLogin,
 }
 
-impl Who {
-    fn of(session: Option<Session>) -> Who {
-        session.map_or(Who::Stranger, Who::User)
+impl SocketAuth {
+    fn of(session: Option<Session>) -> SocketAuth {
+        session.map_or(SocketAuth::Anonymous, SocketAuth::User)
     }
 }
 
-async fn carry_out(
-    site: Rc<Site>,
-    who: Who,
+async fn execute(
+    site: Rc<ChatServer>,
+    auth: SocketAuth,
     (id, from): (SocketId, IpAddr),
     ask: u64,
     call: Call,
-) -> (u64, bool, Result<Done, Problem>) {
-    let begins = call.begins();
-    let done = match &who {
-        Who::Stranger if call.begins() => {
-            let begun = site.begin(call, from, true).await;
-            begun.map(|(answer, session)| Done::Begun(answer, session))
+) -> (u64, bool, Result<Done, ChatError>) {
+    let begins = call.is_login();
+    let done = match &auth {
+        SocketAuth::Anonymous if call.is_login() => {
+            let begun = site.authenticate(call, from, true).await;
+            begun.map(|(answer, session)| Done::LoggedIn(answer, session))
         }
-        Who::Stranger => Err(Problem::unauthorized("log in first")),
-        Who::User(session) if !call.begins() => {
+        SocketAuth::Anonymous => Err(ChatError::unauthorized("log in first")),
+        SocketAuth::User(session) if !call.is_login() => {
             site.call(session, (Some(id), from), call).await.map(Done::Answer)
         }
-        Who::User(_) | Who::Known => {
-            Err(Problem::invalid("this connection has a user: nothing was done".into()))
+        SocketAuth::User(_) | SocketAuth::DuplicateLogin => {
+            Err(ChatError::invalid("this connection has a user: nothing was done".into()))
         }
     };
-    (ask, matches!(who, Who::Stranger) && begins, done)
+    (ask, matches!(auth, SocketAuth::Anonymous) && begins, done)
 }

@@ -1,12 +1,12 @@
-//! Stores messages: each is one transaction with its place in the room, what its members have unread, the
-//! list of active rooms and the bell.
+//! Stores messages. One transaction appends a message to its room, updates the unread counts and
+//! the list of active rooms, and publishes the notification.
 //!
-//! Every shard of rooms has one writer with a connection of its own. What comes in while it stores goes together
-//! next time, so a busy server asks the cluster less often.
+//! Each shard has one writer task with its own connection. Messages that arrive during a
+//! transaction are batched into the next one, so a busy server needs fewer round trips.
 
-use crate::calls::{Answer, Message, Problem};
+use crate::cluster::{ChatTable, Fault, Links, RETRY_TIMEOUT};
 use crate::keys;
-use crate::links::{Fault, Kept, Links, PATIENCE};
+use crate::protocol::{ChatError, ChatResponse, Message};
 use crate::rooms::{Entry, message, number_of};
 use redis::Pipeline;
 use redis::aio::MultiplexedConnection;
@@ -16,147 +16,156 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
-/// Messages that wait for a writer. Clients are refused when there are more.
+/// The capacity of a writer's queue. Further messages are rejected.
 const WAITING_MAX: usize = 1_024;
 
-/// Messages that are stored together.
+/// The maximum number of messages per transaction.
 const BATCH_MAX: usize = 64;
 
-/// How many messages a room keeps, about.
+/// The approximate number of messages that a room retains.
 pub(crate) const LOG_MAX: usize = 100_000;
 
-/// Ids that are remembered for each member of a room, and how long (in seconds): within both, a message that is
-/// sent again is known.
+/// The number of message IDs retained per member of a room, for up to `IDS_SECONDS` seconds. A
+/// resent message is recognised as a duplicate only within both limits.
 const IDS_MAX: isize = 100;
 const IDS_SECONDS: u64 = 86_400;
 
-/// How often a message is tried whose writer does other things in the room at the same time.
+/// The maximum number of retries for a message after `WATCH` conflicts, which arise from concurrent
+/// activity by its author in the room.
 const CONFLICTS_MAX: u8 = 50;
 
-/// How far back a message is looked for that was sent again.
+/// The page size when searching for the original of a resent message. The search covers at most
+/// `FIND_PAGES` pages.
 const FIND_PAGE: usize = 100;
 const FIND_PAGES: usize = 10;
 
-/// Milliseconds since 1970, to be shown to people. Nothing follows from it.
+/// Returns the time in milliseconds since the Unix epoch. It is meant for display, and correctness
+/// does not depend on it.
 #[expect(clippy::disallowed_methods, reason = "people read this clock")]
 pub(crate) fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
-/// A message on its way into a room.
+/// A message that is waiting to be stored.
 #[derive(Debug)]
-struct Letter {
+struct PendingMessage {
     room: String,
     by: Rc<str>,
     id: String,
     text: String,
-    stored: oneshot::Sender<Result<Answer, Problem>>,
-    /// How often something of its writer's has changed meanwhile.
+    stored: oneshot::Sender<Result<ChatResponse, ChatError>>,
+    /// The number of `WATCH` conflicts that this message has had.
     conflicts: u8,
 }
 
-/// All writers.
+/// The queues of the writer tasks, one per shard.
 #[derive(Debug)]
 pub(crate) struct Writers {
-    queues: Vec<mpsc::Sender<Letter>>,
+    queues: Vec<mpsc::Sender<PendingMessage>>,
 }
 
 impl Writers {
-    /// Begins to write.
+    /// Spawns one writer task per shard.
     pub(crate) fn start(links: &Rc<Links>) -> Writers {
         let start = |_| {
-            let (queue, letters) = mpsc::channel(WAITING_MAX);
-            actix_rt::spawn(write(links.clone(), letters));
+            let (queue, pending) = mpsc::channel(WAITING_MAX);
+            actix_rt::spawn(write(links.clone(), pending));
             queue
         };
         Writers { queues: (0..keys::SHARDS).map(start).collect() }
     }
 
-    /// Stores a message. Its place behind those that were given before is taken at once; the outcome comes later.
+    /// Queues a message and returns a future for the result. The message is queued immediately, so
+    /// its order does not depend on when the future is polled.
     pub(crate) fn send(
         &self,
         room: String,
         by: Rc<str>,
         id: String,
         text: String,
-    ) -> impl Future<Output = Result<Answer, Problem>> + use<> {
+    ) -> impl Future<Output = Result<ChatResponse, ChatError>> + use<> {
         let (stored, outcome) = oneshot::channel();
         let queue = &self.queues[keys::shard(&room) as usize];
-        let is_taken = queue.try_send(Letter { room, by, id, text, stored, conflicts: 0 }).is_ok();
+        let is_taken =
+            queue.try_send(PendingMessage { room, by, id, text, stored, conflicts: 0 }).is_ok();
         async move {
             match is_taken {
-                true => outcome.await.unwrap_or_else(|_| Err(Problem::unknown())),
-                false => Err(Problem::busy("too many messages wait: it was not stored")),
+                true => outcome.await.unwrap_or_else(|_| Err(ChatError::unknown())),
+                false => Err(ChatError::busy("too many messages wait: it was not stored")),
             }
         }
     }
 }
 
-async fn write(links: Rc<Links>, mut letters: mpsc::Receiver<Letter>) {
+async fn write(links: Rc<Links>, mut pending: mpsc::Receiver<PendingMessage>) {
     let mut connection = None;
     let mut waiting = Vec::new();
     loop {
-        if waiting.is_empty() && letters.recv_many(&mut waiting, BATCH_MAX).await == 0 {
+        if waiting.is_empty() && pending.recv_many(&mut waiting, BATCH_MAX).await == 0 {
             return;
         }
         while waiting.len() < BATCH_MAX
-            && let Ok(letter) = letters.try_recv()
+            && let Ok(queued) = pending.try_recv()
         {
-            waiting.push(letter);
+            waiting.push(queued);
         }
-        for mut batch in deal(&mut waiting) {
-            insist(&links, &mut connection, &mut batch).await;
-            // Behind the later ones of the same writer nothing may go: they wait with it.
+        for mut batch in split_into_batches(&mut waiting) {
+            store_with_retries(&links, &mut connection, &mut batch).await;
+            // Requeue conflicted messages at the front, so that later messages of the same author
+            // do not overtake them.
             waiting.splice(0..0, batch);
         }
     }
 }
 
-/// What is stored next: all together, but for those who met a change. They go by themselves, for what
-/// their writers do is to delay nobody else.
-fn deal(waiting: &mut Vec<Letter>) -> Vec<Vec<Letter>> {
-    let writer = |letter: &Letter| (letter.room.clone(), letter.by.clone());
-    let late = waiting.iter().filter(|letter| letter.conflicts > 0).map(writer);
+/// Splits the waiting messages into batches. Each author with a conflicted message gets a separate
+/// batch per room, so that further conflicts delay no other user. All other messages form one
+/// batch.
+fn split_into_batches(waiting: &mut Vec<PendingMessage>) -> Vec<Vec<PendingMessage>> {
+    let writer = |queued: &PendingMessage| (queued.room.clone(), queued.by.clone());
+    let late = waiting.iter().filter(|queued| queued.conflicts > 0).map(writer);
     let late: BTreeSet<_> = late.collect();
-    // The same message twice at once: the second one will find the first.
+    // Leave a duplicate ID for the next round, which will find the original already stored.
     let mut ids = BTreeSet::new();
-    let mut is_first = |letter: &mut Letter| ids.insert((writer(letter), letter.id.clone()));
+    let mut is_first =
+        |queued: &mut PendingMessage| ids.insert((writer(queued), queued.id.clone()));
     let (mut together, mut alone) = (Vec::new(), BTreeMap::new());
-    for letter in waiting.extract_if(.., &mut is_first) {
-        match late.contains(&writer(&letter)) {
-            true => alone.entry(writer(&letter)).or_insert_with(Vec::new).push(letter),
-            false => together.push(letter),
+    for queued in waiting.extract_if(.., &mut is_first) {
+        match late.contains(&writer(&queued)) {
+            true => alone.entry(writer(&queued)).or_insert_with(Vec::new).push(queued),
+            false => together.push(queued),
         }
     }
     std::iter::once(together).chain(alone.into_values()).filter(|batch| !batch.is_empty()).collect()
 }
 
-/// Stores letters, on whichever node. Those that are left met a change.
-async fn insist(
+/// Stores a batch, retrying on other nodes after connection errors. Messages that remain in `batch`
+/// had a `WATCH` conflict.
+async fn store_with_retries(
     links: &Rc<Links>,
     connection: &mut Option<MultiplexedConnection>,
-    batch: &mut Vec<Letter>,
+    batch: &mut Vec<PendingMessage>,
 ) {
     let begun = Instant::now();
     loop {
         match store(links, connection, batch).await {
             Ok(()) => {
-                let is_over = |letter: &mut Letter| {
-                    letter.conflicts += 1;
-                    letter.conflicts > CONFLICTS_MAX
+                let is_over = |queued: &mut PendingMessage| {
+                    queued.conflicts += 1;
+                    queued.conflicts > CONFLICTS_MAX
                 };
                 let mut over = batch.extract_if(.., is_over).collect();
-                return answer_all(
+                return fail_all(
                     &mut over,
-                    &Problem::busy("you do too much at once in this room"),
+                    &ChatError::busy("you do too much at once in this room"),
                 );
             }
-            Err(Fault::Refused(problem)) => return answer_all(batch, &problem),
+            Err(Fault::Refused(problem)) => return fail_all(batch, &problem),
             Err(Fault::Link(error)) => {
                 *connection = None;
-                if begun.elapsed() > PATIENCE {
+                if begun.elapsed() > RETRY_TIMEOUT {
                     log::warn!(target: "chat", "messages cannot be stored: {error}");
-                    return answer_all(batch, &Problem::unknown());
+                    return fail_all(batch, &ChatError::unknown());
                 }
                 sleep(Duration::from_millis(20)).await;
             }
@@ -164,40 +173,42 @@ async fn insist(
     }
 }
 
-fn answer_all(letters: &mut Vec<Letter>, problem: &Problem) {
-    for letter in letters.drain(..) {
-        // Its client may have gone.
-        let _ = letter.stored.send(Err(problem.clone()));
+fn fail_all(pending: &mut Vec<PendingMessage>, problem: &ChatError) {
+    for queued in pending.drain(..) {
+        // The client may have disconnected.
+        let _ = queued.stored.send(Err(problem.clone()));
     }
 }
 
-/// Writes down what a client called a message; nothing if its user leaves the room.
-pub(crate) fn remember(commands: &mut Pipeline, sent: &str, id: &str) {
+/// Appends the commands that record a message ID for deduplication. Leaving a room records an empty
+/// ID.
+pub(crate) fn record_id(commands: &mut Pipeline, sent: &str, id: &str) {
     commands.cmd("LPUSH").arg(sent).arg(id).ignore();
     commands.cmd("LTRIM").arg(sent).arg(0).arg(IDS_MAX - 1).ignore();
     commands.cmd("EXPIRE").arg(sent).arg(IDS_SECONDS).ignore();
 }
 
-/// Stores what is not stored yet, and answers what is. Letters that are left are to be tried again.
+/// Makes one attempt to store `pending`, and replies to duplicates and non-members. Messages that
+/// remain in `pending` must be retried.
 async fn store(
     links: &Rc<Links>,
     kept: &mut Option<MultiplexedConnection>,
-    letters: &mut Vec<Letter>,
+    pending: &mut Vec<PendingMessage>,
 ) -> Result<(), Fault> {
-    if letters.is_empty() {
+    if pending.is_empty() {
         return Ok(());
     }
     let mut connection = match kept.take() {
         Some(connection) => connection,
-        None => links.connect(Kept::Surely).await?,
+        None => links.connect(ChatTable::Durable).await?,
     };
     let mut look = redis::pipe();
     look.cmd("WATCH");
-    for letter in &*letters {
-        look.arg(keys::sent(&letter.room, &letter.by));
+    for queued in &*pending {
+        look.arg(keys::sent(&queued.room, &queued.by));
     }
     look.ignore();
-    for Letter { room, by, id, .. } in &*letters {
+    for PendingMessage { room, by, id, .. } in &*pending {
         look.cmd("HEXISTS").arg(keys::members(room)).arg(&**by);
         look.cmd("LPOS").arg(keys::sent(room, by)).arg(id);
     }
@@ -206,67 +217,68 @@ async fn store(
     let mut commands = redis::pipe();
     commands.atomic();
     let (mut new, at) = (Vec::new(), now());
-    for letter in std::mem::take(letters) {
+    for queued in std::mem::take(pending) {
         match found.next() {
-            Some([Some(1), None]) => new.push(letter),
+            Some([Some(1), None]) => new.push(queued),
             Some([Some(1), Some(_)]) => {
-                // Others need not wait for that.
-                actix_rt::spawn(answer_found(links.clone(), letter));
+                // Look up the original in a separate task, so that the batch does not wait.
+                actix_rt::spawn(reply_to_duplicate(links.clone(), queued));
             }
             _ => {
-                let problem = Problem::forbidden("you are not in this room");
-                let _ = letter.stored.send(Err(problem));
+                let problem = ChatError::forbidden("you are not in this room");
+                let _ = queued.stored.send(Err(problem));
             }
         }
     }
-    *letters = new;
-    if letters.is_empty() {
+    *pending = new;
+    if pending.is_empty() {
         redis::cmd("UNWATCH").exec_async(&mut connection).await?;
         *kept = Some(connection);
         return Ok(());
     }
-    for Letter { room, by, id, text, .. } in &*letters {
+    for PendingMessage { room, by, id, text, .. } in &*pending {
         let sent = keys::sent(room, by);
         commands.cmd("XADD").arg(keys::log(room)).arg("MAXLEN").arg("~").arg(LOG_MAX).arg("0-*");
         commands.arg("by").arg(&**by).arg("id").arg(id).arg("text").arg(text).arg("at").arg(at);
-        remember(&mut commands, &sent, id);
-        // Whoever writes has one message more, and has read it.
+        record_id(&mut commands, &sent, id);
+        // Count the message as read by its author.
         commands.cmd("ZINCRBY").arg(keys::read(room)).arg(1).arg(&**by).ignore();
     }
-    for room in letters.iter().map(|letter| letter.room.as_str()).collect::<BTreeSet<_>>() {
-        // Who talks to whom is nobody else's business.
+    for room in pending.iter().map(|queued| queued.room.as_str()).collect::<BTreeSet<_>>() {
+        // Direct conversations are private, so keep them out of the public room list.
         if !room.starts_with('@') {
             commands.cmd("ZADD").arg(keys::active(keys::shard(room))).arg(at).arg(room).ignore();
         }
-        commands.cmd("PUBLISH").arg(keys::room_bell(room)).arg("").ignore();
+        commands.cmd("PUBLISH").arg(keys::room_channel(room)).arg("").ignore();
     }
     let stored: Option<Vec<String>> = commands.query_async(&mut connection).await?;
     *kept = Some(connection);
-    // Without an outcome a key has changed: look again.
-    for (letter, entry) in letters.extract_if(.., |_| stored.is_some()).zip(stored.iter().flatten())
+    // A nil reply means that a watched key changed. The messages then stay in `pending` for a
+    // retry.
+    for (queued, entry) in pending.extract_if(.., |_| stored.is_some()).zip(stored.iter().flatten())
     {
-        let _ = letter.stored.send(Ok(Answer::Stored { number: number_of(entry), at }));
+        let _ = queued.stored.send(Ok(ChatResponse::Stored { number: number_of(entry), at }));
     }
     Ok(())
 }
 
-/// Answers for a message that was stored before.
-async fn answer_found(links: Rc<Links>, letter: Letter) {
+/// Replies to a duplicate message with the number and timestamp of the original.
+async fn reply_to_duplicate(links: Rc<Links>, queued: PendingMessage) {
     let mut end = "+".to_owned();
-    let mut stored = Answer::Stored { number: 0, at: 0 };
+    let mut stored = ChatResponse::Stored { number: 0, at: 0 };
     for _ in 0..FIND_PAGES {
         let mut look = redis::pipe();
-        look.cmd("XREVRANGE").arg(keys::log(&letter.room)).arg(&end).arg("-");
+        look.cmd("XREVRANGE").arg(keys::log(&queued.room)).arg(&end).arg("-");
         look.arg("COUNT").arg(FIND_PAGE);
-        let Ok((entries,)) = links.ask::<(Vec<Entry>,)>(Kept::Surely, &look).await else {
-            // It is there; but that is not known to its client.
-            let _ = letter.stored.send(Err(Problem::unknown()));
+        let Ok((entries,)) = links.query::<(Vec<Entry>,)>(ChatTable::Durable, &look).await else {
+            // The message is stored, but its number is unavailable, so let the client retry.
+            let _ = queued.stored.send(Err(ChatError::unknown()));
             return;
         };
         let messages: Vec<Message> = entries.iter().map(message).collect();
-        let is_it = |message: &&Message| *message.by == *letter.by && message.id == letter.id;
+        let is_it = |message: &&Message| *message.by == *queued.by && message.id == queued.id;
         if let Some(Message { number, at, .. }) = messages.iter().find(is_it) {
-            stored = Answer::Stored { number: *number, at: *at };
+            stored = ChatResponse::Stored { number: *number, at: *at };
             break;
         }
         match messages.last() {
@@ -274,6 +286,6 @@ async fn answer_found(links: Rc<Links>, letter: Letter) {
             _ => break,
         }
     }
-    // Without a number it was deleted since, or many have followed.
-    let _ = letter.stored.send(Ok(stored));
+    // The number is 0 if the original was deleted or is too far back.
+    let _ = queued.stored.send(Ok(stored));
 }

@@ -134,9 +134,9 @@ fn main() -> Result<()> {
 /// the path is read from a dependency file that the compiler writes. The library is not linked.
 fn find_sources(scratch: &Path) -> Result<PathBuf> {
     let flags = env::var("CFLAGS").unwrap_or_default();
-    // SAFETY: the build script has no other thread yet.
+    // SAFETY: the build script is still single-threaded.
     unsafe { env::set_var("CFLAGS", format!("{flags} -MMD")) };
-    // An earlier run may have left files that name another version.
+    // An earlier build may have left dependency files that point to another version.
     if scratch.exists() {
         fs::remove_dir_all(scratch)?;
     }

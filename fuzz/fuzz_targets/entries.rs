@@ -1,4 +1,4 @@
-//! Fuzzes entries of a partition's log, as a disk or a leader may give them.
+//! Fuzzes partition log entries, as read from disk or received from a leader.
 
 #![no_main]
 

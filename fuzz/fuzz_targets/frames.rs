@@ -1,4 +1,4 @@
-//! Fuzzes frames of packets, as a peer may send them.
+//! Fuzzes the packet frames received from a peer.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzzes the handshake between nodes, as a stranger may go about it.
+//! Fuzzes the node-to-node handshake with input from an unauthenticated connection.
 
 #![no_main]
 

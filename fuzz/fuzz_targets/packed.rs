@@ -1,4 +1,4 @@
-//! Fuzzes small collections, as a disk or a peer may give them back.
+//! Fuzzes the packed encodings of small collections, as read from disk or received from a peer.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzzes payloads of values, in the formats of `RESTORE` and `RESTORE-NATIVE`.
+//! Fuzzes the value payloads accepted by `RESTORE` and `RESTORE-NATIVE`.
 
 #![no_main]
 

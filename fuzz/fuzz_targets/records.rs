@@ -1,4 +1,4 @@
-//! Fuzzes a log's segment, as a disk may give it back.
+//! Fuzzes recovery from a WAL segment.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzzes RESP replies, as a server may send them.
+//! Fuzzes the parser for RESP replies.
 
 #![no_main]
 

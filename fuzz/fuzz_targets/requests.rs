@@ -1,4 +1,4 @@
-//! Fuzzes RESP requests, as a client may send them.
+//! Fuzzes the parser for RESP requests.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzzes the rules of users, and their check of a command.
+//! Fuzzes ACL rule parsing and command permission checks.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzzes snapshots and images, as a disk or a node may give them.
+//! Fuzzes snapshots and backup files, as read from disk or received from a node.
 
 #![no_main]
 

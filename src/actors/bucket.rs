@@ -1,39 +1,40 @@
-//! The Bucket: the partitions placed on one arbiter, and the clients connected there.
+//! The Bucket: the actor that owns one worker thread's partitions and client connections.
 //!
-//! Sessions are tasks on the Bucket's own arbiter, so a command for a key that lies here crosses
-//! no thread. The Bucket also gives its Sessions what they share ([`Local`]).
+//! Sessions are tasks on the Bucket's thread, so a command for one of its keys never crosses
+//! threads. The Bucket also creates the state that its Sessions share ([`WorkerState`]).
 
 mod access;
-mod copies;
+mod leader_history;
 mod linger;
 mod messages;
-mod moves;
 mod quorum;
+mod replication;
 mod report;
 mod scripts;
 
+pub use self::leader_history::LeaderChange;
 pub use self::messages::{
-    Answer, Archived, Ask, Connect, DiskBusy, Execute, Failure, ForPartitions, Granted, HandOver,
-    Identify, Inform, Invalidate, Learn, MailHeard, Mailed, Meet, NodeBusy, NodeDown,
-    NodeSuspected, NodeUp, Obey, Observe, Outcome, Raft, Reborn, Rejoin, Relive, Retire, Run,
-    SendMail, Serve, ServingLease, Settle, ShowDenials, Snapshot, Stand, Wake, Watch, Wire,
-    not_executed,
+    AddMonitor, ApplySubscriptions, AuthenticateHttp, BucketQuery, BumpIncarnation, Connect,
+    DeliverMessages, DiskBusy, Drain, Execute, Failure, FlushPubSub, ForPartitions, Granted,
+    HandOver, Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp, Observe, Outcome, PubSubAck,
+    Raft, Rejoin, ReplicaGenerations, ReplyTo, ResolveReplicas, RunHttpCommand, Serve,
+    ServingLease, SetMetrics, SetReadiness, SetStats, SetUsers, ShowDenials, Snapshot,
+    SnapshotEvent, Wake, Wire, not_executed,
 };
-pub use self::moves::Move;
 pub use self::report::{PartitionReport, Report};
 
+use self::leader_history::LeaderHistory;
 use self::linger::Linger;
-use self::moves::Moves;
-use self::quorum::{Consultations, Partly};
+use self::quorum::{PartialBatch, QuorumReads};
 use super::interval::run_interval;
-use crate::actors::book::Book;
 use crate::actors::coordinator;
 use crate::actors::failpoint::{Failpoint, Point};
-use crate::actors::local::{Local, Setup};
-use crate::actors::log::{Fetched, Link, Persisted, Pinned};
-use crate::actors::peer::{self, Convey};
+use crate::actors::peer::{self, SendPacket};
+use crate::actors::router::Router;
 use crate::actors::session;
 use crate::actors::submission::{Served, Slot, Submitted};
+use crate::actors::wal_writer::{Fetched, Persisted, Pinned, WalHandle};
+use crate::actors::worker::{WorkerSetup, WorkerState};
 use crate::net::frame::PIECE_BYTES;
 use crate::net::listen::TcpStream;
 use actix::fut::ActorFuture;
@@ -41,13 +42,13 @@ use actix::{Actor, Addr, AsyncContext, Context, Handler, MessageResult};
 use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now, PartitionId};
 use quorate_batch::{Batch, Replies};
-use quorate_cluster::barrier::Standing;
+use quorate_cluster::barrier::Readiness;
 use quorate_commands::Redis;
-use quorate_commands::node_query::{NodeAnswer, Question};
+use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
 use quorate_partition::QUEUED_MAX_MS;
 use quorate_partition::bucket::{self as core, Executed, Outbox, Parked};
-use quorate_pubsub::announcements::Hearer;
-use quorate_sys::memory::{self, Calm};
+use quorate_pubsub::updates::UpdateRecipient;
+use quorate_sys::memory::{self, IdleDetector};
 use quorate_wire::Packet;
 use smallvec::SmallVec;
 use std::pin::Pin;
@@ -57,74 +58,77 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often unanswered questions are repeated and late operations given up; so old is the time of
-/// [`Local::now`] at most.
+/// How often unanswered requests are retried and overdue operations time out. Also the maximum age
+/// of [`WorkerState::now`].
 pub const TICK: Duration = Duration::from_millis(100);
 
-/// How often the groups' clocks are looked at.
-const BEAT: Duration = Duration::from_millis(25);
+/// How often the raft groups' timers are checked.
+const RAFT_TICK: Duration = Duration::from_millis(25);
 
 /// The actor around the [`core::Bucket`].
 #[derive(Debug)]
 pub struct Bucket {
     core: core::Bucket<Redis>,
-    /// Who waits for a batch that waits, by its place among those.
-    parked: Vec<Option<Asker>>,
+    /// The requester of each parked batch, indexed by the batch's parking slot.
+    parked: Vec<Option<Requester>>,
     out: Outbox,
-    /// An empty queue, for its buffer.
+    /// An empty vector that is swapped with the submission queue, to reuse its allocation.
     submissions: Vec<Submitted>,
     clock: fn() -> Now,
-    /// Where its monotonic clock begins.
+    /// The monotonic clock reading, in ms, that is time zero for the core.
     epoch: u64,
-    log: Option<Link>,
-    setup: Setup,
-    /// Bytes of the core's tables, as they are counted into those of the node.
+    log: Option<WalHandle>,
+    setup: WorkerSetup,
+    /// The table bytes that this Bucket last added to the node's total.
     counted: usize,
-    local: Option<Rc<Local>>,
-    /// Its own address, if partitions here are copies of eventual tables.
+    local: Option<Rc<WorkerState>>,
+    /// This Bucket's address, if it holds replicas of eventual tables.
     own: Option<Addr<Bucket>>,
-    consultations: Consultations,
-    moves: Moves,
-    calm: Calm,
+    quorum_reads: QuorumReads,
+    leader_history: LeaderHistory,
+    idle: IdleDetector,
     failpoint: Failpoint,
 }
 
-/// Who waits for a batch.
+/// The recipient of a batch's replies.
 #[derive(Debug)]
-enum Asker {
-    /// A Session of this arbiter, since then.
-    Here(Rc<Slot>, Instant),
-    /// Another one.
-    Elsewhere(Answer),
-    /// Someone who waits for more than this batch.
-    Partly(Partly),
+enum Requester {
+    /// A Session on this thread, and the time at which execution started.
+    SameThread(Rc<Slot>, Instant),
+    /// A Session or task on another thread or node.
+    Remote(ReplyTo),
+    /// A requester whose batch was rewritten after a quorum read, so the replies must be
+    /// reassembled.
+    Partial(PartialBatch),
 }
 
-impl Asker {
+impl Requester {
     /// Returns the end of the serving lease, if the batch came from another node.
     fn deadline(&self) -> Option<Now> {
         match self {
-            Asker::Here(..) => None,
-            Asker::Elsewhere(answer) => answer.deadline(),
-            Asker::Partly(partly) => partly.asker.deadline(),
+            Requester::SameThread(..) => None,
+            Requester::Remote(answer) => answer.deadline(),
+            Requester::Partial(partly) => partly.requester.deadline(),
         }
     }
 
-    fn give(self, batch: Batch, replies: Replies) {
+    fn reply(self, batch: Batch, replies: Replies) {
         match self {
-            Asker::Here(slot, begun) => slot.give(Served { batch, replies, took: begun.elapsed() }),
-            Asker::Elsewhere(answer) => answer.give(batch, replies),
-            Asker::Partly(partly) => partly.give(&replies),
+            Requester::SameThread(slot, begun) => {
+                slot.complete(Served { batch, replies, took: begun.elapsed() })
+            }
+            Requester::Remote(answer) => answer.send(batch, replies),
+            Requester::Partial(partly) => partly.reply(&replies),
         }
     }
 }
 
 impl Bucket {
-    /// A Bucket around its core.
+    /// Creates the actor for a core.
     pub fn new(
         core: core::Bucket<Redis>,
         clock: fn() -> Now,
-        setup: Setup,
+        setup: WorkerSetup,
         failpoint: Failpoint,
     ) -> Bucket {
         Bucket {
@@ -139,20 +143,20 @@ impl Bucket {
             counted: 0,
             local: None,
             own: None,
-            consultations: Consultations::default(),
-            moves: Moves::default(),
-            calm: Calm::default(),
+            quorum_reads: QuorumReads::default(),
+            leader_history: LeaderHistory::default(),
+            idle: IdleDetector::default(),
             failpoint,
         }
     }
 
-    /// Remembers who waits for a batch.
-    fn park(&mut self, parked: Parked, asker: Asker) {
+    /// Records the requester of a parked batch.
+    fn park(&mut self, parked: Parked, requester: Requester) {
         let place = parked.place as usize;
         if self.parked.len() <= place {
             self.parked.resize_with(place + 1, || None);
         }
-        let earlier = self.parked[place].replace(asker);
+        let earlier = self.parked[place].replace(requester);
         assert!(earlier.is_none(), "a place is free once its batch was answered");
     }
 
@@ -171,8 +175,8 @@ impl Bucket {
         self.core.note_deadline(parked, deadline.mono.saturating_sub(self.epoch));
     }
 
-    /// Counts the tables' bytes into those of the node.
-    fn measure(&mut self) {
+    /// Updates this Bucket's contribution to the node's total of table bytes.
+    fn update_table_bytes(&mut self) {
         let bytes = self.core.bytes();
         let all = &self.setup.table_bytes;
         all.fetch_add(bytes, Ordering::Relaxed);
@@ -180,37 +184,38 @@ impl Bucket {
         self.counted = bytes;
     }
 
-    /// Has it noted what happens to keys, or not any more.
-    fn hear_keys(&mut self) {
-        let heard = self.local.as_ref().is_some_and(|local| local.hears_keys());
-        self.core.hear(heard);
+    /// Enables keyspace events in the core only while some client needs them.
+    fn update_keyspace_events(&mut self) {
+        let heard = self.local.as_ref().is_some_and(|local| local.needs_key_events());
+        self.core.set_events_enabled(heard);
     }
 
-    /// Gives back memory that a burst took, at a calm moment.
-    fn give_back(&mut self, mono: u64) {
+    /// Returns memory left over from a burst to the OS when the Bucket is idle.
+    fn release_memory(&mut self, mono: u64) {
         let scarce = self.core.is_full();
-        if self.calm.is_due(mono, scarce) {
+        if self.idle.is_due(mono, scarce) {
             let counts = self.core.counts();
-            if self.calm.look(mono, counts.operations + counts.expired, scarce) {
-                memory::give_back();
+            if self.idle.check(mono, counts.operations + counts.expired, scarce) {
+                memory::release_free_memory();
             }
         }
     }
 
-    /// Looks at the clock, and whether the node has room: its other Buckets may have filled it.
-    fn look(&mut self) -> Now {
-        let room = self.local.as_ref().map_or(usize::MAX, |local| local.room());
+    /// Updates the core's memory budget, which other Buckets may have consumed, and returns the
+    /// current time.
+    fn refresh_budget(&mut self) -> Now {
+        let room = self.local.as_ref().map_or(usize::MAX, |local| local.memory_budget());
         self.core.allow_growth(room);
         self.now()
     }
 
-    /// Gives the partitions their turn and carries out what they want done: once a turn of the
-    /// mailbox, so that what came together is logged, sent and answered together.
+    /// Flushes the partitions and dispatches their effects. Runs once each time the mailbox is
+    /// drained, so requests that arrive together are logged, sent and answered together.
     fn flush(&mut self) {
         let now = self.now();
         self.core.flush(now, &mut self.out);
         let Some(local) = &self.local else { return };
-        let book = local.book.clone();
+        let router = local.router.clone();
         let out = &mut self.out;
         if let Some(why) = out.fatal.take() {
             match &self.log {
@@ -223,54 +228,58 @@ impl Bucket {
             log.cover(&mut out.covered);
             log.fetch(&mut out.fetches);
         }
-        for (partition, order) in out.archive.drain(..) {
-            book.tell_archive(partition, order);
+        for (partition, order) in out.snapshot_requests.drain(..) {
+            router.send_to_snapshot_store(partition, order);
         }
-        carry_raft(&book, &mut out.raft);
+        send_raft_messages(&router, &mut out.raft);
         for member in out.members.drain(..) {
-            if let Some(peer) = book.peers.get(&member.node()) {
+            if let Some(peer) = router.peers.get(&member.node()) {
                 peer.do_send(peer::Seen(member.generation()));
             }
         }
-        if !out.sound.is_empty() {
-            book.coordinator.do_send(coordinator::Sound(std::mem::take(&mut out.sound)));
+        if !out.verified.is_empty() {
+            router
+                .coordinator
+                .do_send(coordinator::LocalVerified(std::mem::take(&mut out.verified)));
         }
         for (partition, node, term) in out.leaders.drain(..) {
-            book.hear_of_leader(partition, node, term);
-            self.moves.note(book.node, partition, node, term, now.wall);
-            if node == book.node {
+            router.record_leader(partition, node, term);
+            self.leader_history.record(router.node, partition, node, term, now.wall);
+            if node == router.node {
                 let leads = Packet::Leads(partition, node, term);
-                book.peers.values().for_each(|peer| peer.do_send(Convey(leads.clone())));
+                router.peers.values().for_each(|peer| peer.do_send(SendPacket(leads.clone())));
             }
         }
         if !out.events.is_empty() {
-            out.events.iter().for_each(|event| local.tell_event(event));
-            local.tell_changes(&out.events);
+            out.events.iter().for_each(|event| local.publish_event(event));
+            local.publish_changes(&out.events);
             out.events.clear();
         }
         self.failpoint.pass_all(&out.effects, Point::done_by_partition);
-        book.carry(&mut out.effects);
-        self.answer();
-        self.tell_copies(&book);
+        router.dispatch(&mut out.effects);
+        self.reply_to_completed();
+        self.replicate_writes(&router);
     }
 }
 
 impl Bucket {
-    /// Answers the batches that no longer wait. The next one that waits may take a place of theirs,
-    /// so whatever completes batches does this before anything else is executed.
-    fn answer(&mut self) {
+    /// Replies to the parked batches that have completed. Their slots can be reused at once, so
+    /// this must run after batches complete and before the next one is executed.
+    fn reply_to_completed(&mut self) {
         let mut completed = std::mem::take(&mut self.out.completed);
         for (parked, batch, replies) in completed.drain(..) {
-            if let Some(asker) = self.parked.get_mut(parked.place as usize).and_then(Option::take) {
-                self.give(batch, replies, asker);
+            if let Some(requester) =
+                self.parked.get_mut(parked.place as usize).and_then(Option::take)
+            {
+                self.reply_after_quorum(batch, replies, requester);
             }
         }
         self.out.completed = completed;
     }
 }
 
-/// Sends each node what the groups have for it in one packet, in the order in which it was said.
-fn carry_raft(book: &Book, messages: &mut Vec<(NodeId, PartitionId, Bytes)>) {
+/// Sends the raft messages as one packet per node, preserving their order.
+fn send_raft_messages(router: &Router, messages: &mut Vec<(NodeId, PartitionId, Bytes)>) {
     if messages.is_empty() {
         return;
     }
@@ -289,13 +298,13 @@ fn carry_raft(book: &Book, messages: &mut Vec<(NodeId, PartitionId, Bytes)>) {
         }
     }
     for (node, share) in shares {
-        if let Some(peer) = book.peers.get(&node) {
-            peer.do_send(Convey(Packet::Raft(share)));
+        if let Some(peer) = router.peers.get(&node) {
+            peer.do_send(SendPacket(Packet::Raft(share)));
         }
     }
 }
 
-/// Polled by the context once the mailbox is empty.
+/// A future that flushes the Bucket. The actor's context polls it whenever the mailbox is empty.
 struct Drained(Linger);
 
 impl ActorFuture<Bucket> for Drained {
@@ -321,22 +330,22 @@ impl Actor for Bucket {
         run_interval(ctx, TICK, |bucket, _| {
             let now = bucket.now();
             bucket.core.tick(now, &mut bucket.out);
-            bucket.answer();
-            bucket.tend_copies();
-            bucket.moves.tell();
-            bucket.measure();
-            bucket.give_back(now.mono);
+            bucket.reply_to_completed();
+            bucket.maintain_replicas();
+            bucket.leader_history.log_changes();
+            bucket.update_table_bytes();
+            bucket.release_memory(now.mono);
             if let Some(local) = &bucket.local {
                 local.tick(now.wall);
             }
         });
-        run_interval(ctx, BEAT, |bucket, _| {
-            bucket.core.beat(bucket.now());
+        run_interval(ctx, RAFT_TICK, |bucket, _| {
+            bucket.core.tick_raft(bucket.now());
             if let Some(local) = &bucket.local {
-                local.has_slept();
+                local.has_stalled();
             }
         });
-        // Last: what the intervals brought is flushed with the rest.
+        // Spawned last, so that the effects of the timers above are included in the same flush.
         ctx.spawn(Drained(Linger::default()));
     }
 }
@@ -350,9 +359,11 @@ impl Handler<Execute> for Bucket {
             return;
         }
         let Execute { batch, replies, answer } = execute;
-        let asker = Asker::Elsewhere(answer);
-        if let Some((batch, replies, asker)) = self.consult(batch, replies, asker) {
-            self.execute(batch, replies, asker);
+        let requester = Requester::Remote(answer);
+        if let Some((batch, replies, requester)) =
+            self.start_quorum_reads(batch, replies, requester)
+        {
+            self.execute(batch, replies, requester);
         }
     }
 }
@@ -369,7 +380,7 @@ async fn defer_or_reject(execute: Execute, clock: fn() -> Now, bucket: Addr<Buck
         return bucket.do_send(execute);
     }
     let replies = not_executed(&execute.batch);
-    execute.answer.give(execute.batch, replies);
+    execute.answer.send(execute.batch, replies);
 }
 
 impl Handler<Serve> for Bucket {
@@ -377,31 +388,33 @@ impl Handler<Serve> for Bucket {
 
     fn handle(&mut self, _: Serve, _: &mut Context<Self>) {
         let Some(local) = self.local.clone() else { return };
-        let now = self.look();
-        local.look_at(self.setup.steady_at(self.epoch + now.mono));
+        let now = self.refresh_budget();
+        local.set_now(self.setup.steady_at(self.epoch + now.mono));
         let mut submissions = local.submissions.swap(std::mem::take(&mut self.submissions));
-        // Longer batches overlap their own misses.
+        // Longer batches prefetch their own keys.
         let lone =
             submissions.iter().map(|submitted| &submitted.batch).filter(|batch| batch.len() == 1);
         self.core.prefetch(lone);
-        // Where one batch ends the next one begins: a look at the clock each.
+        // One batch's end time is the next one's start time, which saves a clock read per batch.
         let mut begun = Instant::now();
         for Submitted { batch, replies, slot } in submissions.drain(..) {
             if self.own.is_some() {
-                let asker = Asker::Here(slot, begun);
-                if let Some((batch, replies, asker)) = self.consult(batch, replies, asker) {
-                    self.execute(batch, replies, asker);
+                let requester = Requester::SameThread(slot, begun);
+                if let Some((batch, replies, requester)) =
+                    self.start_quorum_reads(batch, replies, requester)
+                {
+                    self.execute(batch, replies, requester);
                 }
                 continue;
             }
             match self.run(batch, replies, now) {
                 Executed::Done(batch, replies) => {
                     let ended = Instant::now();
-                    slot.give(Served { batch, replies, took: ended - begun });
+                    slot.complete(Served { batch, replies, took: ended - begun });
                     begun = ended;
                 }
                 Executed::Parked(parked) => {
-                    self.park(parked, Asker::Here(slot, begun));
+                    self.park(parked, Requester::SameThread(slot, begun));
                 }
             }
         }
@@ -413,13 +426,13 @@ impl Handler<ForPartitions> for Bucket {
     type Result = ();
 
     fn handle(&mut self, told: ForPartitions, _: &mut Context<Self>) {
-        let now = self.look();
+        let now = self.refresh_budget();
         let ends_within =
             |ms| told.until.is_some_and(|until| (self.clock)().plus(ms).may_be_past(until));
         let is_late = ends_within(QUEUED_MAX_MS);
         let time_left = is_late && !ends_within(0);
         for (to, message) in told.messages {
-            self.failpoint.pass(|| Point::heard_by_partition(&message));
+            self.failpoint.pass(|| Point::received_by_partition(&message));
             match is_late {
                 true => self.core.handle_late(to, message, time_left, now, &mut self.out),
                 false => self.core.handle(to, message, now, &mut self.out),
@@ -464,31 +477,35 @@ impl Handler<Fetched> for Bucket {
     }
 }
 
-impl Handler<Archived> for Bucket {
+impl Handler<SnapshotEvent> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, Archived(partition, news): Archived, _: &mut Context<Self>) {
+    fn handle(&mut self, SnapshotEvent(partition, news): SnapshotEvent, _: &mut Context<Self>) {
         let now = self.now();
         if let (Some(log), Some(bytes)) = (&self.log, news.snapshot_bytes()) {
             log.note_snapshot(partition, bytes);
         }
-        self.core.archived(partition, news, now, &mut self.out);
+        self.core.on_snapshot_event(partition, news, now, &mut self.out);
     }
 }
 
-impl Handler<Reborn> for Bucket {
+impl Handler<ReplicaGenerations> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, Reborn(node, generations): Reborn, _: &mut Context<Self>) {
-        self.core.reborn(node, &generations);
+    fn handle(
+        &mut self,
+        ReplicaGenerations(node, generations): ReplicaGenerations,
+        _: &mut Context<Self>,
+    ) {
+        self.core.record_generations(node, &generations);
     }
 }
 
-impl Handler<Relive> for Bucket {
+impl Handler<BumpIncarnation> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, Relive(life): Relive, _: &mut Context<Self>) {
-        self.core.relive(life);
+    fn handle(&mut self, BumpIncarnation(life): BumpIncarnation, _: &mut Context<Self>) {
+        self.core.bump_incarnation(life);
     }
 }
 
@@ -500,12 +517,12 @@ impl Handler<Rejoin> for Bucket {
     }
 }
 
-impl Handler<Settle> for Bucket {
+impl Handler<ResolveReplicas> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, Settle(settled): Settle, _: &mut Context<Self>) {
+    fn handle(&mut self, ResolveReplicas(settled): ResolveReplicas, _: &mut Context<Self>) {
         for (partition, setup) in settled {
-            if let Err(why) = self.core.settle(partition, setup.as_ref()) {
+            if let Err(why) = self.core.resolve_unverified(partition, setup.as_ref()) {
                 self.out.fatal = Some(why);
             }
         }
@@ -525,7 +542,7 @@ impl Handler<Pinned> for Bucket {
 
     fn handle(&mut self, Pinned(holders): Pinned, _: &mut Context<Self>) {
         for id in holders {
-            // Where nothing was applied since the last snapshot, another one sets nothing free.
+            // If nothing was applied since the last snapshot, a new one would not free any log.
             if self.core.partition(id).is_some_and(|one| one.log_since_snapshot() > 0) {
                 self.core.snapshot(id, &mut self.out);
             }
@@ -550,7 +567,7 @@ impl Handler<Granted> for Bucket {
         if let Some((parked, deadline)) = forwarded {
             self.note_deadline(parked, deadline);
         }
-        self.answer();
+        self.reply_to_completed();
     }
 }
 
@@ -558,21 +575,21 @@ impl Handler<Wire> for Bucket {
     type Result = ();
 
     fn handle(&mut self, wire: Wire, ctx: &mut Context<Self>) {
-        self.own = copies::own(self.core.has_copies(), ctx);
-        self.local = Some(Local::new(wire.0, ctx.address(), self.setup.clone()));
+        self.own = replication::own(self.core.has_eventual_replicas(), ctx);
+        self.local = Some(WorkerState::new(wire.0, ctx.address(), self.setup.clone()));
         self.log = wire.1;
     }
 }
 
-impl Handler<Stand> for Bucket {
+impl Handler<SetReadiness> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, stand: Stand, _: &mut Context<Self>) {
-        if stand.0 == Standing::Formed {
+    fn handle(&mut self, stand: SetReadiness, _: &mut Context<Self>) {
+        if stand.0 == Readiness::Formed {
             self.core.form(self.now());
         }
         if let Some(local) = &self.local {
-            local.stand(stand.0);
+            local.set_readiness(stand.0);
         }
     }
 }
@@ -581,20 +598,20 @@ impl Handler<NodeUp> for Bucket {
     type Result = ();
 
     fn handle(&mut self, NodeUp(hello): NodeUp, _: &mut Context<Self>) {
-        self.core.node_up(hello.node, hello.life, &mut self.out);
+        self.core.node_up(hello.node, hello.incarnation, &mut self.out);
         if let Some(local) = &self.local {
             local.relinked(hello.node);
-            local.hope_for_users();
-            local.mail_linked(hello.node, hello.life);
+            local.extend_users_grace();
+            local.pubsub_node_up(hello.node, hello.incarnation);
         }
-        // It may have been away when these were elected.
-        let Some(peer) = self.local.as_ref().and_then(|local| local.book.peers.get(&hello.node))
+        // The node may have been disconnected when these leaders were elected.
+        let Some(peer) = self.local.as_ref().and_then(|local| local.router.peers.get(&hello.node))
         else {
             return;
         };
         for led in self.core.partitions().filter(|one| one.journal().is_some()) {
             if led.is_led_here() {
-                peer.do_send(Convey(Packet::Leads(led.id(), led.node(), led.term())));
+                peer.do_send(SendPacket(Packet::Leads(led.id(), led.node(), led.term())));
             }
         }
     }
@@ -610,7 +627,7 @@ impl Handler<NodeDown> for Bucket {
             self.core.leader_died(down.node, now);
         }
         if let Some(local) = &self.local {
-            local.mail_cut(down.node, down.ended.is_some(), down.dead);
+            local.pubsub_node_down(down.node, down.ended.is_some(), down.dead);
         }
     }
 }
@@ -620,7 +637,7 @@ impl Handler<NodeBusy> for Bucket {
 
     fn handle(&mut self, NodeBusy(node): NodeBusy, _: &mut Context<Self>) {
         let now = self.now();
-        match self.local.as_ref().is_some_and(|local| local.book.node == node) {
+        match self.local.as_ref().is_some_and(|local| local.router.node == node) {
             true => self.core.this_node_busy(now),
             false => self.core.node_busy(node, now),
         }
@@ -645,7 +662,7 @@ impl Handler<NodeSuspected> for Bucket {
             false => self.core.node_trusted(told.node),
         }
         if let Some(local) = &self.local {
-            local.mail_suspected(told.node, told.suspected);
+            local.pubsub_node_suspected(told.node, told.suspected);
         }
     }
 }
@@ -677,49 +694,55 @@ impl Handler<Connect> for Bucket {
     }
 }
 
-impl Handler<Run> for Bucket {
+impl Handler<RunHttpCommand> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, Run(command): Run, _: &mut Context<Self>) {
+    fn handle(&mut self, RunHttpCommand(command): RunHttpCommand, _: &mut Context<Self>) {
         if let Some(local) = &self.local {
             actix_rt::spawn(session::run(command, local.clone()));
         }
     }
 }
 
-impl Handler<Inform> for Bucket {
+impl Handler<SetStats> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, inform: Inform, _: &mut Context<Self>) {
+    fn handle(&mut self, inform: SetStats, _: &mut Context<Self>) {
         if let Some(local) = &self.local {
-            local.inform(&inform.0);
+            local.set_stats(&inform.0);
         }
     }
 }
 
-impl Handler<Ask> for Bucket {
-    type Result = MessageResult<Ask>;
+impl Handler<BucketQuery> for Bucket {
+    type Result = MessageResult<BucketQuery>;
 
-    fn handle(&mut self, Ask(question): Ask, ctx: &mut Context<Self>) -> MessageResult<Ask> {
+    fn handle(
+        &mut self,
+        BucketQuery(question): BucketQuery,
+        ctx: &mut Context<Self>,
+    ) -> MessageResult<BucketQuery> {
         match question {
-            Question::Expire(active) => self.core.expire_actively(active),
-            Question::Lead(partition, node) => {
-                return MessageResult(NodeAnswer::Count(self.core.prefer(partition, node).into()));
+            WorkerRequest::SetActiveExpiry(active) => self.core.expire_actively(active),
+            WorkerRequest::SetLeader(partition, node) => {
+                return MessageResult(WorkerResponse::Count(
+                    self.core.prefer(partition, node).into(),
+                ));
             }
-            Question::Snapshot => {
+            WorkerRequest::Snapshot => {
                 let here: Vec<PartitionId> = self.core.partitions().map(|one| one.id()).collect();
                 here.iter().for_each(|id| ctx.notify(Snapshot(*id)));
-                return MessageResult(NodeAnswer::Count(here.len() as u64));
+                return MessageResult(WorkerResponse::Count(here.len() as u64));
             }
             _ => {}
         }
-        let told = self.local.as_ref().map_or(NodeAnswer::Done, |local| local.ask(question));
+        let told = self.local.as_ref().map_or(WorkerResponse::Done, |local| local.query(question));
         // A limit may have changed.
-        self.measure();
+        self.update_table_bytes();
         if let Some(local) = &self.local {
-            self.core.set_thresholds(local.facts().settings.collections());
+            self.core.set_thresholds(local.stats().settings.collections());
         }
-        self.hear_keys();
+        self.update_keyspace_events();
         MessageResult(told)
     }
 }
@@ -734,50 +757,51 @@ impl Handler<Wake> for Bucket {
     }
 }
 
-impl Handler<SendMail> for Bucket {
+impl Handler<FlushPubSub> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, _: SendMail, _: &mut Context<Self>) {
-        if self.local.as_ref().is_some_and(|local| local.is_asked_for_news()) {
-            self.core.tell_prepared();
+    fn handle(&mut self, _: FlushPubSub, _: &mut Context<Self>) {
+        if self.local.as_ref().is_some_and(|local| local.is_sync_requested()) {
+            self.core.notify_prepared_writes();
             self.flush();
         }
         if let Some(local) = &self.local {
-            local.send_mail();
+            local.flush_pubsub();
         }
-        self.hear_keys();
+        self.update_keyspace_events();
     }
 }
 
-impl Handler<Mailed> for Bucket {
+impl Handler<DeliverMessages> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, mailed: Mailed, _: &mut Context<Self>) {
+    fn handle(&mut self, mailed: DeliverMessages, _: &mut Context<Self>) {
         if let Some(local) = &self.local {
             local.deliver(&mailed.messages);
         }
-        // Who sent them may have gone.
-        let _ = mailed.taken.send(());
+        // The sender may have gone.
+        let _ = mailed.delivered.send(());
     }
 }
 
-impl Handler<Learn> for Bucket {
+impl Handler<ApplySubscriptions> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, learn: Learn, _: &mut Context<Self>) {
+    fn handle(&mut self, learn: ApplySubscriptions, _: &mut Context<Self>) {
         if learn.announcement.asks {
-            // What was answered before may not have been told yet.
-            self.core.tell_prepared();
+            // Writes that were already acknowledged to clients may not have produced their events
+            // yet.
+            self.core.notify_prepared_writes();
             self.flush();
             if let Some(local) = &self.local {
-                local.answer_news(learn.node);
+                local.answer_sync(learn.node);
             }
         }
         if let Some(local) = &self.local {
-            local.learn(learn.node, &learn.announcement);
+            local.apply_update(learn.node, &learn.announcement);
         }
-        self.hear_keys();
-        let _ = learn.learnt.send(());
+        self.update_keyspace_events();
+        let _ = learn.applied.send(());
     }
 }
 
@@ -785,49 +809,51 @@ impl Handler<Invalidate> for Bucket {
     type Result = bool;
 
     fn handle(&mut self, told: Invalidate, _: &mut Context<Self>) -> bool {
-        self.local.as_ref().is_some_and(|local| local.tell_redirected(&told))
+        self.local.as_ref().is_some_and(|local| local.deliver_redirected(&told))
     }
 }
 
-impl Handler<MailHeard> for Bucket {
+impl Handler<PubSubAck> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, heard: MailHeard, _: &mut Context<Self>) {
+    fn handle(&mut self, heard: PubSubAck, _: &mut Context<Self>) {
         let Some(local) = &self.local else { return };
         match heard {
-            MailHeard::Here(number) => local.heard_here(number),
-            MailHeard::Announcement(node, number) => local.heard(Hearer::Node(node), number),
-            MailHeard::Post(node, number) => local.arrived(node, number),
+            PubSubAck::LocalUpdate(number) => local.on_local_ack(number),
+            PubSubAck::RemoteUpdate(node, number) => {
+                local.on_update_ack(UpdateRecipient::Node(node), number)
+            }
+            PubSubAck::Published(node, number) => local.on_batch_ack(node, number),
         }
     }
 }
 
-impl Handler<Watch> for Bucket {
+impl Handler<AddMonitor> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, watch: Watch, _: &mut Context<Self>) {
+    fn handle(&mut self, watch: AddMonitor, _: &mut Context<Self>) {
         if let Some(local) = &self.local {
-            local.watch(watch.client, watch.feed);
+            local.add_monitor(watch.client, watch.feed);
         }
     }
 }
 
-impl Handler<Meet> for Bucket {
+impl Handler<SetMetrics> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, Meet(metrics): Meet, _: &mut Context<Self>) {
+    fn handle(&mut self, SetMetrics(metrics): SetMetrics, _: &mut Context<Self>) {
         if let Some(local) = &self.local {
             local.metrics.replace(Some(metrics));
         }
     }
 }
 
-impl Handler<Retire> for Bucket {
+impl Handler<Drain> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, _: Retire, _: &mut Context<Self>) {
+    fn handle(&mut self, _: Drain, _: &mut Context<Self>) {
         if let Some(local) = &self.local {
-            local.retire();
+            local.drain();
         }
     }
 }

@@ -1,27 +1,27 @@
-//! The Coordinator: the startup barrier, and the transactions begun on this node.
+//! The Coordinator: runs the startup barrier, and the transactions that start on this node.
 
 mod interactive;
 mod replicas;
 
-pub use self::interactive::{Interact, Proceed, TxnNews};
-pub use self::replicas::{Kept, Makers, Replicas};
+pub use self::interactive::{BeginInteractive, Proceed, TxnEvent};
+pub use self::replicas::{LoggedReplica, ReplicaFactory, Replicas};
 
-use self::replicas::Decided;
+use self::replicas::SuspectDecisions;
 use super::interval::run_interval;
-use crate::actors::book::Book;
 use crate::actors::bucket;
 use crate::actors::dispatch::Dispatch;
 use crate::actors::failpoint::{Failpoint, Point};
-use crate::actors::log::{self as disk, Log, Stop};
-use crate::actors::peer::{self, Convey};
+use crate::actors::peer::{self, SendPacket};
+use crate::actors::router::Router;
+use crate::actors::wal_writer::{self as disk, Stop, WalWriter};
 use actix::fut::{ActorFuture, ActorFutureExt, WrapFuture};
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult};
 use quorate_base::ids::Term;
 use quorate_base::ids::{Incarnation, LastSeen, NodeId, Now, PartitionId};
-use quorate_cluster::barrier::{self, Barrier, Hello, Standing};
-use quorate_commands::facts;
+use quorate_cluster::barrier::{self, Barrier, Hello, Readiness};
+use quorate_commands::stats;
 use quorate_txn::coordinator::{self, ClientId, Transactions};
-use quorate_txn::protocol::{Ended, ToCoordinator, Work};
+use quorate_txn::protocol::{ToCoordinator, TxnRequest, TxnResult};
 use quorate_wal::Directory;
 use quorate_wire::Packet;
 use std::collections::BTreeMap;
@@ -32,146 +32,146 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-/// How often transactions that wait are looked after.
+/// How often waiting transactions are checked for retries and timeouts.
 const TICK: Duration = Duration::from_millis(20);
 
-/// The wall clock is worth a line in the log when it drifts so far from the monotonic one within a
-/// tick, in ms.
-const DRIFT_TOLD_MS: u64 = 1_000;
+/// The drift between the wall clock and the monotonic clock within one tick, in ms, that causes a
+/// warning.
+const DRIFT_WARNING_MS: u64 = 1_000;
 
-/// How long a node that has lost its disk looks for other nodes before it names its new replicas:
-/// what they have seen of it is not named again.
-const ASK_AROUND: Duration = Duration::from_secs(1);
+/// How long a node that has lost its disk waits for peers before it chooses a new generation. The
+/// peers report the generations that they have seen, so that none is reused.
+const GENERATION_WAIT: Duration = Duration::from_secs(1);
 
-/// How often the log names the nodes that the barrier waits for.
+/// How often the node logs the peers that the barrier is waiting for.
 const REMIND_AFTER: Duration = Duration::from_secs(3);
 
 /// The actor around [`Barrier`] and [`Transactions`].
 pub struct Coordinator {
     barrier: Barrier,
     transactions: Transactions<quorate_commands::Redis>,
-    clients: BTreeMap<ClientId, oneshot::Sender<Ended>>,
+    clients: BTreeMap<ClientId, oneshot::Sender<TxnResult>>,
     /// The clients of interactive transactions.
-    interactive: BTreeMap<ClientId, mpsc::UnboundedSender<TxnNews>>,
+    interactive: BTreeMap<ClientId, mpsc::UnboundedSender<TxnEvent>>,
     next_client: u64,
-    /// The transactions that this turn of the mailbox has brought.
-    arrivals: Vec<coordinator::Arrival>,
+    /// The transactions received since the last flush.
+    arrivals: Vec<coordinator::ClientTxn>,
     effects: Vec<coordinator::TxnEffect>,
     dispatch: Dispatch,
     clock: fn() -> Now,
-    /// What the clocks said at the last tick.
-    looked: Now,
-    book: Option<Arc<Book>>,
-    log: Option<Addr<Log>>,
+    /// The clock readings at the last tick.
+    last_tick: Now,
+    router: Option<Arc<Router>>,
+    log: Option<Addr<WalWriter>>,
     reminded: Instant,
     formed: Option<oneshot::Sender<()>>,
     replicas: Replicas,
-    /// What the barrier decided is being written down.
+    /// Whether the barrier's decision is still being made durable.
     joining: bool,
-    /// New replicas will be named.
-    asking: bool,
+    /// Whether the node is waiting for peers before it chooses a new generation.
+    awaits_generations: bool,
     /// The latest generation of this node's replicas that other nodes have seen.
     seen: u32,
-    /// The data directory where nothing is logged: it knows the node's life.
+    /// The data directory, which stores the incarnation. Set only on a node without a log.
     record: Option<Directory>,
     stop: Stop,
     failpoint: Failpoint,
 }
 
-/// The address book is ready: the barrier may begin.
+/// Provides the router and starts the barrier.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Wire(pub Arc<Book>, pub Option<Addr<Log>>);
+pub struct Wire(pub Arc<Router>, pub Option<Addr<WalWriter>>);
 
-/// Messages of the commit protocol, in the order sent.
+/// Commit protocol messages, in the order sent.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct ForCoordinator(pub Vec<ToCoordinator>);
 
-/// A Session begins transactions.
+/// Starts transactions for a Session.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Begin(pub Vec<Start>);
 
-/// A transaction to begin.
+/// A transaction to start.
 #[derive(Debug)]
 pub struct Start {
-    /// What is to be done.
-    pub work: Work,
-    /// Whether it is refused after a short wait for a lock or a leader.
+    /// The transaction's operations and locks.
+    pub work: TxnRequest,
+    /// Whether the transaction is rejected after a short wait for a lock or a leader.
     pub fails_fast: bool,
-    /// Where the end is told.
-    pub ended: oneshot::Sender<Ended>,
+    /// The channel that receives the result.
+    pub ended: oneshot::Sender<TxnResult>,
 }
 
-/// A node is linked both ways.
+/// A notification that the link to a node is up in both directions.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct NodeUp(pub Hello);
 
-/// A node cannot be reached.
+/// A notification that a node is unreachable.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct NodeDown(pub NodeId);
 
-/// A node is busy with long work: what it holds is waited for.
+/// A notification that a node is busy with long-running work, so timeouts are extended.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct NodeBusy;
 
-/// A linked node does not answer, or answers again.
+/// A notification that a connected node has stopped responding, or responds again.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct NodeSuspected {
     /// The node.
     pub node: NodeId,
-    /// Whether it is suspected from now on.
+    /// Whether the node is now suspected to have failed.
     pub suspected: bool,
 }
 
-/// A node has met all others.
+/// A notification that a node has connected to all other nodes.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct NodeReady(pub NodeId, pub Incarnation);
 
-/// A node leads a partition from a term on.
+/// A notification that a node leads a partition as of a term.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Led(pub PartitionId, pub NodeId, pub Term);
+pub struct LeaderElected(pub PartitionId, pub NodeId, pub Term);
 
-/// A node can verify its replicas of these partitions, as it could not before.
+/// A notification that another node's replicas of these partitions have become verified.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Verified(pub NodeId, pub Vec<PartitionId>);
 
-/// This node can verify its replicas of these partitions, as it could not before.
+/// A notification that this node's replicas of these partitions have become verified.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Sound(pub Vec<PartitionId>);
+pub struct LocalVerified(pub Vec<PartitionId>);
 
-/// A node has seen this one in a later life.
+/// A notification that a peer has seen a newer incarnation of this node.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Outlived(pub NodeId, pub LastSeen);
+pub struct StaleIncarnation(pub NodeId, pub LastSeen);
 
-/// What the Coordinator is doing.
+/// Requests the Coordinator's state and counters.
 #[derive(Message)]
 #[rtype(result = "Report")]
 pub struct Observe;
 
-/// The answer to [`Observe`].
+/// The reply to [`Observe`].
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Whether the node serves.
-    pub standing: Standing,
-    /// Transactions under way.
+    /// The node's readiness.
+    pub readiness: Readiness,
+    /// The number of transactions in progress.
     pub active: usize,
-    /// Totals.
+    /// The cumulative transaction counters.
     pub counts: coordinator::TxnCounts,
 }
 
 impl Coordinator {
-    /// A Coordinator that tells `formed` once the node may serve.
+    /// Creates a Coordinator that signals `formed` when the node may start serving.
     #[allow(clippy::too_many_arguments, reason = "one for each part of it")]
     pub fn new(
         barrier: Barrier,
@@ -193,14 +193,14 @@ impl Coordinator {
             effects: Vec::new(),
             dispatch: Dispatch::default(),
             clock,
-            looked: clock(),
-            book: None,
+            last_tick: clock(),
+            router: None,
             log: None,
             reminded: Instant::now(),
             formed: Some(formed),
             replicas,
             joining: false,
-            asking: false,
+            awaits_generations: false,
             seen: 0,
             record,
             stop,
@@ -208,8 +208,8 @@ impl Coordinator {
         }
     }
 
-    /// Carries out what the transactions want done: once a turn of the mailbox, so that those that
-    /// came together stay together.
+    /// Starts new transactions and dispatches all effects. Runs once each time the mailbox is
+    /// drained, so transactions that arrive together stay batched.
     fn flush(&mut self) {
         if !self.arrivals.is_empty() {
             let arrivals = std::mem::take(&mut self.arrivals);
@@ -218,71 +218,76 @@ impl Coordinator {
         if self.effects.is_empty() {
             return;
         }
-        let Some(book) = &self.book else { return };
+        let Some(router) = &self.router else { return };
         self.failpoint.pass_all(&self.effects, Point::begun_by_coordinator);
         self.failpoint.mark(|| Point::answered(&self.effects));
         for effect in self.effects.drain(..) {
             match effect {
                 coordinator::TxnEffect::Partition(to, message) => {
-                    self.dispatch.to_partition(book, to, message)
+                    self.dispatch.to_partition(router, to, message)
                 }
                 coordinator::TxnEffect::Reply(client, ended) => {
                     if let Some(waiting) = self.clients.remove(&client) {
-                        // A Session that is gone needs no answer.
+                        // If the Session has gone, the result is dropped.
                         let _ = waiting.send(ended);
                     } else if let Some(waiting) = self.interactive.remove(&client) {
-                        let _ = waiting.send(TxnNews::Ended(ended));
+                        let _ = waiting.send(TxnEvent::Ended(ended));
                     }
                 }
-                coordinator::TxnEffect::Shown(client, attempt, shown) => {
+                coordinator::TxnEffect::KeysLocked(client, attempt, shown) => {
                     if let Some(waiting) = self.interactive.get(&client) {
-                        let _ = waiting.send(TxnNews::Shown(attempt, shown));
+                        let _ = waiting.send(TxnEvent::Locked(attempt, shown));
                     }
                 }
             }
         }
-        // A node that is to die with its clients answered keeps silent until its next tick.
+        // A failpoint that crashes after the client replies fires on the next tick. Send nothing
+        // until then.
         if !self.failpoint.is_reached() {
-            self.dispatch.send(book);
+            self.dispatch.send(router);
         }
     }
 
-    fn carry_barrier(&mut self, effects: Vec<barrier::BarrierEffect>, ctx: &mut Context<Self>) {
-        let Some(book) = self.book.clone() else { return };
+    fn apply_barrier_effects(
+        &mut self,
+        effects: Vec<barrier::BarrierEffect>,
+        ctx: &mut Context<Self>,
+    ) {
+        let Some(router) = self.router.clone() else { return };
         for effect in effects {
             match effect {
-                barrier::BarrierEffect::SayReady => self.say_ready(&book, ctx),
+                barrier::BarrierEffect::SayReady => self.announce_ready(&router, ctx),
                 barrier::BarrierEffect::Form => self.form(ctx),
-                barrier::BarrierEffect::Join => self.begin_anew(ctx),
+                barrier::BarrierEffect::Join => self.rejoin_empty(ctx),
             }
         }
         if self.joining {
             return;
         }
-        let standing = self.barrier.standing();
-        for bucket in &book.buckets {
-            bucket.do_send(bucket::Stand(standing.clone()));
+        let readiness = self.barrier.readiness();
+        for bucket in &router.buckets {
+            bucket.do_send(bucket::SetReadiness(readiness.clone()));
         }
     }
 
-    /// Tells the other nodes that this one has met all, once its disk has the note.
-    fn say_ready(&mut self, book: &Arc<Book>, ctx: &mut Context<Self>) {
-        let say = |book: &Book| {
-            book.peers.values().for_each(|peer| peer.do_send(Convey(Packet::Ready)));
+    /// Records durably that this node has connected to all peers, then notifies them.
+    fn announce_ready(&mut self, router: &Arc<Router>, ctx: &mut Context<Self>) {
+        let say = |router: &Router| {
+            router.peers.values().for_each(|peer| peer.do_send(SendPacket(Packet::Ready)));
         };
-        let Some(log) = &self.log else { return say(book) };
+        let Some(log) = &self.log else { return say(router) };
         let marked = log.send(disk::Ready).into_actor(self);
-        let book = book.clone();
+        let router = router.clone();
         ctx.spawn(marked.map(move |marked, coordinator, _| {
-            // A node that was lost meanwhile is told once it is back.
-            if marked.unwrap_or(false) && coordinator.barrier.says_ready() {
+            // If a peer disconnected during the write, the message is sent after it reconnects.
+            if marked.unwrap_or(false) && coordinator.barrier.has_sent_ready() {
                 coordinator.failpoint.pass(|| Some(Point::ReadyMarked));
-                say(&book);
+                say(&router);
             }
         }));
     }
 
-    /// All nodes were ready, this one among them.
+    /// Forms the cluster, after all nodes including this one have become ready.
     fn form(&mut self, ctx: &mut Context<Self>) {
         let Some(log) = self.log.clone() else {
             log::info!(target: "barrier", "all nodes are ready, serving");
@@ -292,7 +297,7 @@ impl Coordinator {
         self.failpoint.pass(|| Some(Point::FormBegun));
         let marked = log.send(disk::Formed).into_actor(self);
         ctx.spawn(marked.map(|marked, coordinator, ctx| {
-            // A Log that cannot write has stopped the node.
+            // If the write failed, the WAL writer has already stopped the node.
             if marked.unwrap_or(false) {
                 coordinator.failpoint.pass(|| Some(Point::FormMarked));
                 log::info!(target: "barrier", "all nodes are ready, serving");
@@ -301,30 +306,32 @@ impl Coordinator {
         }));
     }
 
-    /// The cluster was formed without this node as it is now: what it promised is lost, so its
-    /// replicas come under another name.
-    fn begin_anew(&mut self, ctx: &mut Context<Self>) {
+    /// Joins a cluster that was formed before this data directory existed. The node's earlier votes
+    /// and acknowledged writes are lost, so its replicas need a new generation.
+    fn rejoin_empty(&mut self, ctx: &mut Context<Self>) {
         if self.log.is_none() {
             log::info!(target: "barrier", "the cluster is formed, serving");
             return self.serve();
         }
         self.joining = true;
-        self.asking = true;
-        ctx.run_later(ASK_AROUND, Self::name_replicas);
-        if self.barrier.has_met_all() {
-            self.name_replicas(ctx);
+        self.awaits_generations = true;
+        ctx.run_later(GENERATION_WAIT, Self::choose_generation);
+        if self.barrier.is_connected_to_all() {
+            self.choose_generation(ctx);
         }
     }
 
-    /// Names the replicas of a node that has lost its disk.
-    fn name_replicas(&mut self, ctx: &mut Context<Self>) {
-        let Some(log) = self.log.clone().filter(|_| std::mem::take(&mut self.asking)) else {
+    /// Chooses and persists the new generation of a node that has lost its disk.
+    fn choose_generation(&mut self, ctx: &mut Context<Self>) {
+        let Some(log) = self.log.clone().filter(|_| std::mem::take(&mut self.awaits_generations))
+        else {
             return;
         };
-        let anew = disk::BeginAnew { second: (self.clock)().wall.0 / 1000, seen: self.seen };
+        let anew = disk::ResetReplicas { second: (self.clock)().wall.0 / 1000, seen: self.seen };
         let begun = log.send(anew).into_actor(self);
         ctx.spawn(begun.map(|generation, coordinator, ctx| {
-            let (Ok(Some(generation)), Some(book)) = (generation, coordinator.book.clone()) else {
+            let (Ok(Some(generation)), Some(router)) = (generation, coordinator.router.clone())
+            else {
                 return;
             };
             log::warn!(
@@ -332,74 +339,77 @@ impl Coordinator {
                 "the cluster was formed before and the data directory is new: rejoining with \
                  replicas of generation {generation}"
             );
-            coordinator.replicas.begin_anew(generation, &book);
+            coordinator.replicas.reset(generation, &router);
             coordinator.join(ctx);
         }));
     }
 
-    /// A node has seen later names of this one than those it has.
-    fn outlived(&mut self, by: NodeId, seen: LastSeen, ctx: &mut Context<Self>) {
+    /// Handles a peer's report of a newer incarnation or generation of this node.
+    fn on_stale_incarnation(&mut self, by: NodeId, seen: LastSeen, ctx: &mut Context<Self>) {
         if let Some(log) = &self.log {
-            let raised = log.send(disk::Outlived(by, seen)).into_actor(self);
-            ctx.spawn(raised.map(move |life, coordinator, _| {
-                if let Ok(Some(life)) = life {
-                    coordinator.relive(life, by);
+            let raised = log.send(disk::RaiseIncarnation(by, seen)).into_actor(self);
+            ctx.spawn(raised.map(move |incarnation, coordinator, _| {
+                if let Ok(Some(incarnation)) = incarnation {
+                    coordinator.bump_incarnation(incarnation, by);
                 }
             }));
         } else if let Some(record) = &mut self.record {
-            match record.outlived(by, seen) {
-                Ok(life) => self.relive(life, by),
+            match record.bump_incarnation(by, seen) {
+                Ok(incarnation) => self.bump_incarnation(incarnation, by),
                 Err(error) => (self.stop)(&error.to_string()),
             }
         }
     }
 
-    /// Goes on in a later life than the one begun with.
-    fn relive(&mut self, life: Incarnation, by: NodeId) {
-        let Some(book) = &self.book else { return };
-        if life == self.barrier.hello().life {
+    /// Switches to a newer incarnation. Stops the node if it is already serving.
+    fn bump_incarnation(&mut self, incarnation: Incarnation, by: NodeId) {
+        let Some(router) = &self.router else { return };
+        if incarnation == self.barrier.hello().incarnation {
             return;
         }
         if self.formed.is_none() {
-            // It is noted, and what runs in this life cannot be changed.
+            // A serving node cannot change its incarnation. The new one is on disk for the restart.
             (self.stop)(&format!("node {by} has seen a later life of this node: start it again"));
             return;
         }
         log::warn!(
             target: "barrier",
-            "node {by} has seen a later life of this node than this one: going on as life {}", life.0
+            "node {by} has seen a later life of this node than this one: going on as life {}", incarnation.0
         );
-        self.barrier.relive(life);
-        self.transactions.relive(life);
-        book.buckets.iter().for_each(|bucket| bucket.do_send(bucket::Relive(life)));
-        book.peers.values().for_each(|peer| peer.do_send(peer::Relive(life)));
+        self.barrier.bump_incarnation(incarnation);
+        self.transactions.bump_incarnation(incarnation);
+        router
+            .buckets
+            .iter()
+            .for_each(|bucket| bucket.do_send(bucket::BumpIncarnation(incarnation)));
+        router.peers.values().for_each(|peer| peer.do_send(peer::SetIncarnation(incarnation)));
     }
 
     fn join(&mut self, ctx: &mut Context<Self>) {
         self.joining = false;
         self.serve();
-        self.carry_barrier(Vec::new(), ctx);
+        self.apply_barrier_effects(Vec::new(), ctx);
     }
 
-    /// The cluster is formed, for good.
+    /// Starts serving. The cluster remains formed from now on.
     fn serve(&mut self) {
-        let Some(book) = &self.book else { return };
-        self.replicas.restate(book);
+        let Some(router) = &self.router else { return };
+        self.replicas.update_hello(router);
         if let Some(formed) = self.formed.take() {
-            // Who starts the node may have stopped waiting.
+            // The caller that started the node may have stopped waiting.
             let _ = formed.send(());
         }
     }
 
-    /// Decides what can be decided about suspect replicas.
-    fn settle(&mut self, ctx: &mut Context<Self>) {
-        let Some(Decided { replaced, trusted }) = self.replicas.decide() else { return };
+    /// Resolves the unverified replicas that can be decided now.
+    fn resolve_unverified(&mut self, ctx: &mut Context<Self>) {
+        let Some(SuspectDecisions { replaced, trusted }) = self.replicas.decide() else { return };
         let Some(log) = &self.log else { return };
         let second = (self.clock)().wall.0 / 1000;
-        let settle = disk::Settle { replaced, trusted: trusted.clone(), second };
+        let settle = disk::PersistDecisions { replaced, trusted: trusted.clone(), second };
         let settled = log.send(settle).into_actor(self);
         ctx.spawn(settled.map(move |replaced, coordinator, _| {
-            let (Ok(Some(replaced)), Some(book)) = (replaced, coordinator.book.clone()) else {
+            let (Ok(Some(replaced)), Some(router)) = (replaced, coordinator.router.clone()) else {
                 return;
             };
             if !replaced.is_empty() {
@@ -407,7 +417,7 @@ impl Coordinator {
                     target: "barrier",
                     "rejoining {} with new replicas: other nodes have what was acknowledged and \
                      may not have been synced here",
-                    facts::counted(replaced.len())
+                    stats::format_partition_count(replaced.len())
                 );
             }
             if !trusted.is_empty() {
@@ -415,18 +425,19 @@ impl Coordinator {
                     target: "barrier",
                     "{} had a majority of replicas on machines that went down: what was \
                      acknowledged less than a second before may be lost",
-                    facts::counted(trusted.len())
+                    stats::format_partition_count(trusted.len())
                 );
             }
-            coordinator.replicas.settle(&replaced, &trusted, &book);
+            coordinator.replicas.resolve(&replaced, &trusted, &router);
         }));
     }
 
-    /// Says when the wall clock has been set: expiry goes by stamps, which do not follow it at once.
+    /// Logs a warning if the wall clock has jumped. Expiry uses hybrid timestamps, which follow a
+    /// jump only gradually.
     fn watch_clocks(&mut self, now: Now) {
-        let drift = now.drift_since(self.looked);
-        self.looked = now;
-        if drift >= DRIFT_TOLD_MS {
+        let drift = now.drift_since(self.last_tick);
+        self.last_tick = now;
+        if drift >= DRIFT_WARNING_MS {
             log::warn!(
                 target: "clock",
                 "the wall clock was set by {drift} ms, or this machine was paused: expiry \
@@ -435,19 +446,20 @@ impl Coordinator {
         }
     }
 
-    fn remind(&mut self) {
+    fn log_missing_nodes(&mut self) {
         if self.reminded.elapsed() < REMIND_AFTER {
             return;
         }
         self.reminded = Instant::now();
-        if let Standing::Waiting(missing) = self.barrier.standing() {
+        if let Readiness::Waiting(missing) = self.barrier.readiness() {
             let missing: Vec<String> = missing.iter().map(NodeId::to_string).collect();
             log::warn!(target: "barrier", "waiting for nodes {}", missing.join(", "));
         }
     }
 }
 
-/// Polled by the context once the mailbox is empty.
+/// A future that flushes the Coordinator. The actor's context polls it whenever the mailbox is
+/// empty.
 struct Drained;
 
 impl ActorFuture<Coordinator> for Drained {
@@ -473,9 +485,9 @@ impl Actor for Coordinator {
             let now = (coordinator.clock)();
             coordinator.watch_clocks(now);
             coordinator.transactions.tick(now, &mut coordinator.effects);
-            coordinator.remind();
+            coordinator.log_missing_nodes();
         });
-        // Last: what the interval brought is flushed with the rest.
+        // Spawned last, so that the effects of the timer above are included in the same flush.
         ctx.spawn(Drained);
     }
 }
@@ -484,14 +496,14 @@ impl Handler<Wire> for Coordinator {
     type Result = ();
 
     fn handle(&mut self, wire: Wire, ctx: &mut Context<Self>) {
-        (self.book, self.log) = (Some(wire.0), wire.1);
+        (self.router, self.log) = (Some(wire.0), wire.1);
         let mut effects = Vec::new();
         self.barrier.start(&mut effects);
-        if self.barrier.standing() == Standing::Formed && effects.is_empty() {
-            // It was before this process.
+        if self.barrier.readiness() == Readiness::Formed && effects.is_empty() {
+            // The cluster was formed before this process started.
             self.serve();
         }
-        self.carry_barrier(effects, ctx);
+        self.apply_barrier_effects(effects, ctx);
     }
 }
 
@@ -518,7 +530,7 @@ impl Handler<ForCoordinator> for Coordinator {
     fn handle(&mut self, ForCoordinator(messages): ForCoordinator, _: &mut Context<Self>) {
         let now = (self.clock)();
         for message in messages {
-            self.failpoint.pass(|| Point::heard_by_coordinator(&message));
+            self.failpoint.pass(|| Point::received_by_coordinator(&message));
             self.transactions.handle(message, now, &mut self.effects);
         }
     }
@@ -529,21 +541,21 @@ impl Handler<NodeUp> for Coordinator {
 
     fn handle(&mut self, NodeUp(hello): NodeUp, ctx: &mut Context<Self>) {
         let now = (self.clock)();
-        self.transactions.node_up(hello.node, hello.life, now, &mut self.effects);
-        if let Some(book) = &self.book {
-            self.replicas.met(&hello, book);
+        self.transactions.node_up(hello.node, hello.incarnation, now, &mut self.effects);
+        if let Some(router) = &self.router {
+            self.replicas.on_node_up(&hello, router);
         }
         self.seen = self.seen.max(hello.seen.generation);
         let mut effects = Vec::new();
         self.barrier.met(&hello, &mut effects);
-        self.carry_barrier(effects, ctx);
-        if self.asking && self.barrier.has_met_all() {
-            self.name_replicas(ctx);
+        self.apply_barrier_effects(effects, ctx);
+        if self.awaits_generations && self.barrier.is_connected_to_all() {
+            self.choose_generation(ctx);
         }
-        if self.formed.is_none() && self.replicas.is_outlived_by(self.seen) {
-            self.outlived(hello.node, hello.seen, ctx);
+        if self.formed.is_none() && self.replicas.is_older_than(self.seen) {
+            self.on_stale_incarnation(hello.node, hello.seen, ctx);
         }
-        self.settle(ctx);
+        self.resolve_unverified(ctx);
     }
 }
 
@@ -553,17 +565,17 @@ impl Handler<NodeDown> for Coordinator {
     fn handle(&mut self, NodeDown(node): NodeDown, ctx: &mut Context<Self>) {
         let now = (self.clock)();
         self.transactions.node_down(node, now, &mut self.effects);
-        self.barrier.lost(node);
-        self.replicas.lost(node);
-        self.carry_barrier(Vec::new(), ctx);
+        self.barrier.on_disconnected(node);
+        self.replicas.on_node_down(node);
+        self.apply_barrier_effects(Vec::new(), ctx);
     }
 }
 
-impl Handler<Outlived> for Coordinator {
+impl Handler<StaleIncarnation> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, Outlived(by, seen): Outlived, ctx: &mut Context<Self>) {
-        self.outlived(by, seen, ctx);
+    fn handle(&mut self, StaleIncarnation(by, seen): StaleIncarnation, ctx: &mut Context<Self>) {
+        self.on_stale_incarnation(by, seen, ctx);
     }
 }
 
@@ -578,11 +590,11 @@ impl Handler<NodeBusy> for Coordinator {
 impl Handler<NodeSuspected> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, told: NodeSuspected, _: &mut Context<Self>) {
+    fn handle(&mut self, message: NodeSuspected, _: &mut Context<Self>) {
         let now = (self.clock)();
-        match told.suspected {
-            true => self.transactions.node_suspected(told.node, now, &mut self.effects),
-            false => self.transactions.node_trusted(told.node),
+        match message.suspected {
+            true => self.transactions.node_suspected(message.node, now, &mut self.effects),
+            false => self.transactions.node_trusted(message.node),
         }
     }
 }
@@ -592,36 +604,40 @@ impl Handler<Verified> for Coordinator {
 
     fn handle(&mut self, Verified(node, partitions): Verified, ctx: &mut Context<Self>) {
         self.replicas.verified(node, &partitions);
-        self.settle(ctx);
+        self.resolve_unverified(ctx);
     }
 }
 
-impl Handler<Sound> for Coordinator {
+impl Handler<LocalVerified> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, Sound(partitions): Sound, _: &mut Context<Self>) {
-        if let Some(book) = &self.book {
-            self.replicas.sound(&partitions, book);
+    fn handle(&mut self, LocalVerified(partitions): LocalVerified, _: &mut Context<Self>) {
+        if let Some(router) = &self.router {
+            self.replicas.mark_verified(&partitions, router);
         }
     }
 }
 
-impl Handler<Led> for Coordinator {
+impl Handler<LeaderElected> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, Led(partition, node, term): Led, _: &mut Context<Self>) {
+    fn handle(
+        &mut self,
+        LeaderElected(partition, node, term): LeaderElected,
+        _: &mut Context<Self>,
+    ) {
         let now = (self.clock)();
-        self.transactions.led(partition, node, term, now, &mut self.effects);
+        self.transactions.on_leader_changed(partition, node, term, now, &mut self.effects);
     }
 }
 
 impl Handler<NodeReady> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, NodeReady(node, life): NodeReady, ctx: &mut Context<Self>) {
+    fn handle(&mut self, NodeReady(node, incarnation): NodeReady, ctx: &mut Context<Self>) {
         let mut effects = Vec::new();
-        self.barrier.ready(node, life, &mut effects);
-        self.carry_barrier(effects, ctx);
+        self.barrier.ready(node, incarnation, &mut effects);
+        self.apply_barrier_effects(effects, ctx);
     }
 }
 
@@ -630,7 +646,7 @@ impl Handler<Observe> for Coordinator {
 
     fn handle(&mut self, _: Observe, _: &mut Context<Self>) -> MessageResult<Observe> {
         MessageResult(Report {
-            standing: self.barrier.standing(),
+            readiness: self.barrier.readiness(),
             active: self.transactions.active(),
             counts: self.transactions.counts(),
         })

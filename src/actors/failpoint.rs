@@ -1,27 +1,27 @@
-//! Failpoints: named steps at which a test has a node die, as if it were killed there.
+//! Failpoints: named protocol steps at which a test crashes a node.
 //!
-//! They are compiled with the feature `failpoints` only. Without it a [`Failpoint`] has no size, its
-//! methods are empty and what is carried is not looked at.
+//! They are compiled only with the `failpoints` feature. Without it, a [`Failpoint`] is zero-sized,
+//! its methods are empty and no message is inspected.
 //!
-//! The cores know nothing of them: whatever a step needs leaves or enters a core as a message
-//! or an effect, and the actors around the cores know these. So a point lies
-//! - where a message that a core made has not gone anywhere (`.begun`);
-//! - where it has been written to the socket of another node (`.sent`);
-//! - where it has come, and the core has not seen it (`.heard`);
-//! - where what it asked for is kept by a majority and no node was told (`.logged`, `.applied`).
+//! The cores contain no failpoints. Every step enters or leaves a core as a message or an effect,
+//! so the actors recognise the points. The suffix of a name gives the position:
 //!
-//! Each actor counts on its own how often it comes by the point, so that no thread waits for
-//! another and a value that is copied at birth is all there is.
+//! - `.begun`: a core has produced the message, which has not been sent;
+//! - `.sent`: the message has been written to another node's socket;
+//! - `.heard`: the message has arrived, and the core has not processed it;
+//! - `.logged`, `.applied`: the result is durable on a majority, and no node has been notified.
+//!
+//! Each actor has its own copy of the failpoint and counts its own hits, so threads share no state.
 
 use quorate_partition as partition;
 use quorate_txn::coordinator;
-use quorate_txn::protocol::{Decide, ToCoordinator, ToPartition, Verdict};
+use quorate_txn::protocol::{Decide, Decision, ToCoordinator, ToPartition};
 use quorate_wire::Packet;
 
-/// Declares the points with the names by which a test knows them.
+/// Declares the points and the names that tests use for them.
 macro_rules! points {
     ($($(#[$doc:meta])* $point:ident = $name:literal,)*) => {
-        /// A step, seen from just before or just after it.
+        /// A position just before or just after a protocol step.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Point {
             $($(#[$doc])* $point,)*
@@ -31,7 +31,7 @@ macro_rules! points {
             /// All points.
             pub const ALL: &[Point] = &[$(Point::$point,)*];
 
-            /// What a test calls it.
+            /// Returns the name that tests use.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Point::$point => $name,)*
@@ -42,103 +42,109 @@ macro_rules! points {
 }
 
 points! {
-    /// The Coordinator has not asked any partition to prepare.
+    /// The Coordinator is about to send a prepare.
     PrepareBegun = "prepare.begun",
-    /// Another node was asked to prepare.
+    /// A prepare was sent to another node.
     PrepareSent = "prepare.sent",
-    /// A participant is asked to prepare, and nothing is logged.
+    /// A participant has received a prepare and has not logged it.
     PrepareHeard = "prepare.heard",
-    /// A participant's intent is durable, or applied by direct votes, and the Coordinator has no replies.
+    /// A participant's intent is durable, or applied after direct votes, and the Coordinator has
+    /// not received the replies.
     PrepareLogged = "prepare.logged",
-    /// A vote has gone to the Coordinator on another node.
+    /// A vote was sent to the Coordinator on another node.
     VoteSent = "vote.sent",
-    /// A vote has come, and the Coordinator has not counted it.
+    /// The Coordinator has received a vote and has not counted it.
     VoteHeard = "vote.heard",
-    /// An intent with direct votes is durable, and the other leaders are not told.
+    /// An intent with direct votes is durable, and the vote has not been sent to the other leaders.
     ExchangeBegun = "exchange.begun",
-    /// A vote has gone to a leader on another node.
+    /// A vote was sent to a leader on another node.
     ExchangeSent = "exchange.sent",
-    /// Another leader's vote has come, and is not counted.
+    /// Another leader's vote has arrived and has not been counted.
     ExchangeHeard = "exchange.heard",
-    /// The Coordinator knows of the commit, and has told neither client nor participants.
+    /// The Coordinator knows that the transaction committed, and has notified neither client nor
+    /// participants.
     CommitKnown = "commit.known",
-    /// The client is answered, and no participant hears of the outcome.
+    /// The client has its reply, and the outcome has not been sent to any participant.
     CommitAnswered = "commit.answered",
-    /// A primary in doubt has not polled the other voters.
+    /// A primary with an in-doubt transaction is about to poll the other voters.
     PollBegun = "poll.begun",
-    /// A voter on another node was polled by its primary.
+    /// The primary has sent a poll to a voter on another node.
     PollSent = "poll.sent",
-    /// A voter is polled by its primary, and has logged no refusal.
+    /// A voter has received the primary's poll and has not logged a refusal.
     PollHeard = "poll.heard",
-    /// A polled voter's prepare or refusal is durable, and it has not answered.
+    /// A polled voter's prepare or refusal is durable, and the voter has not replied.
     PollLogged = "poll.logged",
-    /// All votes on an attempt without voters are in, and the primary was not asked to decide.
+    /// All votes of an attempt without voters have arrived, and the request to decide has not been
+    /// sent to the primary.
     DecideBegun = "decide.begun",
-    /// The primary on another node was asked to decide.
+    /// The request to decide was sent to the primary on another node.
     DecideSent = "decide.sent",
-    /// The primary is asked to decide, and nothing is logged.
+    /// The primary has received the request to decide and has not logged it.
     DecideHeard = "decide.heard",
-    /// The primary's decision is durable, and no other partition knows.
+    /// The primary's decision is durable, and no other partition has received it.
     DecideLogged = "decide.logged",
-    /// The Coordinator on another node was told of the decision.
+    /// The decision was sent to the Coordinator on another node.
     DecidedSent = "decided.sent",
-    /// The Coordinator has the decision, and has told neither client nor participants.
+    /// The Coordinator has received the decision, and has notified neither client nor participants.
     DecidedHeard = "decided.heard",
-    /// The primary is about to tell a participant that has asked or not confirmed.
+    /// The primary is about to send the outcome to a participant that has queried it or has not
+    /// acknowledged it.
     OutcomeBegun = "outcome.begun",
-    /// A participant on another node was told the outcome.
+    /// The outcome was sent to a participant on another node.
     OutcomeSent = "outcome.sent",
-    /// A participant is told to commit, and has not logged it.
+    /// A participant has received the commit and has not logged it.
     OutcomeHeard = "outcome.heard",
-    /// A participant has logged the commit, and has not confirmed it.
+    /// A participant has logged the commit and has not acknowledged it.
     OutcomeApplied = "outcome.applied",
-    /// A participant has confirmed to the primary on another node.
+    /// A participant has sent its acknowledgement to the primary on another node.
     AppliedSent = "applied.sent",
-    /// The primary hears that a participant has committed, and has not logged it.
+    /// The primary has received a participant's acknowledgement and has not logged it.
     AppliedHeard = "applied.heard",
-    /// A batch of the log is written and not synced.
+    /// A WAL batch is written but not synced.
     LogWritten = "log.written",
-    /// A batch of the log is synced, and no Bucket was told.
+    /// A WAL batch is synced, and no Bucket has been notified.
     LogSynced = "log.synced",
-    /// A snapshot is whole and synced, and has no name.
+    /// A snapshot is complete and synced, but not yet renamed to its final name.
     SnapshotWritten = "snapshot.written",
-    /// A snapshot has its name, and the log that it covers is all there.
+    /// A snapshot has its final name, and the log that it covers has not been truncated.
     SnapshotNamed = "snapshot.named",
-    /// The disk says that the node is ready for the formation, and no other node was told.
+    /// The data directory records that the node is ready for cluster formation, and no peer has
+    /// been notified.
     ReadyMarked = "ready.marked",
-    /// Another node was told that this one is ready.
+    /// The ready message was sent to another node.
     ReadySent = "ready.sent",
-    /// All nodes are ready, and the disk does not say that the cluster is formed.
+    /// All nodes are ready, and the data directory does not yet record that the cluster is formed.
     FormBegun = "form.begun",
-    /// The disk says that the cluster is formed, and nothing is served.
+    /// The data directory records that the cluster is formed, and the node is not serving yet.
     FormMarked = "form.marked",
 }
 
 impl Point {
-    /// Where a message to a partition that leads here is before the partition sees it.
-    pub fn heard_by_partition(message: &ToPartition) -> Option<Point> {
+    /// Returns the point just before a partition processes `message`.
+    pub fn received_by_partition(message: &ToPartition) -> Option<Point> {
         match message {
             ToPartition::Prepare(_) => Some(Point::PrepareHeard),
-            ToPartition::Decide(Decide { verdict: Verdict::Commit, deciding, .. }) => {
+            ToPartition::Decide(Decide { decision: Decision::Commit, deciding, .. }) => {
                 Some(if *deciding { Point::DecideHeard } else { Point::OutcomeHeard })
             }
-            ToPartition::Poll { asker: Some(_), .. } => Some(Point::PollHeard),
+            ToPartition::Poll { requester: Some(_), .. } => Some(Point::PollHeard),
             ToPartition::Votes { .. } => Some(Point::ExchangeHeard),
             ToPartition::Applied { .. } => Some(Point::AppliedHeard),
             _ => None,
         }
     }
 
-    /// Where a message to the Coordinator is before it sees it.
-    pub fn heard_by_coordinator(message: &ToCoordinator) -> Option<Point> {
+    /// Returns the point just before the Coordinator processes `message`.
+    pub fn received_by_coordinator(message: &ToCoordinator) -> Option<Point> {
         match message {
             ToCoordinator::Voted { vote: Some(_), .. } => Some(Point::VoteHeard),
-            ToCoordinator::Decided { verdict: Verdict::Commit, .. } => Some(Point::DecidedHeard),
+            ToCoordinator::Decided { decision: Decision::Commit, .. } => Some(Point::DecidedHeard),
             _ => None,
         }
     }
 
-    /// What a partition has done when it wants this, before any other node is told.
+    /// Returns the point at which a partition has emitted `effect` but the effect has not been
+    /// sent.
     pub fn done_by_partition(effect: &partition::PartitionEffect) -> Option<Point> {
         match effect {
             partition::PartitionEffect::Coordinator(
@@ -147,10 +153,10 @@ impl Point {
             ) => Some(Point::PrepareLogged),
             partition::PartitionEffect::Coordinator(
                 _,
-                ToCoordinator::Decided { verdict: Verdict::Commit, .. },
+                ToCoordinator::Decided { decision: Decision::Commit, .. },
             ) => Some(Point::DecideLogged),
             partition::PartitionEffect::Partition(_, ToPartition::Decide(decide))
-                if decide.verdict == Verdict::Commit =>
+                if decide.decision == Decision::Commit =>
             {
                 Some(Point::OutcomeBegun)
             }
@@ -170,7 +176,7 @@ impl Point {
         }
     }
 
-    /// What the Coordinator has not done yet when it wants this.
+    /// Returns the point at which the Coordinator has emitted `effect` but has not sent it.
     pub fn begun_by_coordinator(effect: &coordinator::TxnEffect) -> Option<Point> {
         match effect {
             coordinator::TxnEffect::Partition(_, ToPartition::Prepare(_)) => {
@@ -182,37 +188,38 @@ impl Point {
             ) => Some(Point::DecideBegun),
             coordinator::TxnEffect::Partition(
                 _,
-                ToPartition::Decide(Decide { verdict: Verdict::Commit, .. }),
+                ToPartition::Decide(Decide { decision: Decision::Commit, .. }),
             ) => Some(Point::CommitKnown),
             _ => None,
         }
     }
 
-    /// Where the Coordinator is once it has carried out the replies among these, and nothing else.
+    /// Returns the point at which the Coordinator has sent the client replies among `effects`, and
+    /// nothing else.
     pub fn answered(effects: &[coordinator::TxnEffect]) -> Option<Point> {
         let commits = |effect| Point::begun_by_coordinator(effect) == Some(Point::CommitKnown);
         effects.iter().any(commits).then_some(Point::CommitAnswered)
     }
 
-    /// What was done once this packet is with the kernel.
+    /// Returns the point just after `packet` is written to the socket.
     pub fn sent(packet: &Packet) -> Option<Point> {
         match packet {
             Packet::Partition(_, ToPartition::Prepare(_), _) => Some(Point::PrepareSent),
             Packet::Partition(_, ToPartition::Decide(decide), _) => {
-                let commits = decide.verdict == Verdict::Commit;
+                let commits = decide.decision == Decision::Commit;
                 let point = if decide.deciding { Point::DecideSent } else { Point::OutcomeSent };
                 commits.then_some(point)
             }
             Packet::Partition(_, ToPartition::Votes { .. }, _) => Some(Point::ExchangeSent),
             Packet::Partition(_, ToPartition::Applied { .. }, _) => Some(Point::AppliedSent),
-            Packet::Partition(_, ToPartition::Poll { asker: Some(_), .. }, _) => {
+            Packet::Partition(_, ToPartition::Poll { requester: Some(_), .. }, _) => {
                 Some(Point::PollSent)
             }
             Packet::Ready => Some(Point::ReadySent),
             Packet::Coordinator(ToCoordinator::Voted { vote: Some(_), .. }) => {
                 Some(Point::VoteSent)
             }
-            Packet::Coordinator(ToCoordinator::Decided { verdict: Verdict::Commit, .. }) => {
+            Packet::Coordinator(ToCoordinator::Decided { decision: Decision::Commit, .. }) => {
                 Some(Point::DecidedSent)
             }
             _ => None,
@@ -220,7 +227,7 @@ impl Point {
     }
 }
 
-/// Where the node is to die, if anywhere, as one actor holds it.
+/// One actor's copy of the point, if any, at which the node must crash.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Failpoint {
     #[cfg(feature = "failpoints")]
@@ -231,32 +238,32 @@ pub struct Failpoint {
 #[derive(Clone, Copy, Debug)]
 struct Armed {
     point: Point,
-    /// How often it is passed before.
+    /// The number of hits to skip before crashing.
     passes: u64,
-    /// It was reached, and waits for [`Failpoint::strike`].
+    /// Whether the point was reached, so that the next [`Failpoint::strike`] crashes.
     reached: bool,
     die: fn() -> !,
 }
 
 #[cfg(not(feature = "failpoints"))]
 impl Failpoint {
-    /// Comes by a point, if it is one.
+    /// Records a hit of a point, if any, and crashes if it is the armed one.
     #[inline(always)]
     pub fn pass(&mut self, _: impl FnOnce() -> Option<Point>) {}
 
-    /// Comes by the points of all these.
+    /// Records a hit of the point of each item.
     #[inline(always)]
     pub fn pass_all<T>(&mut self, _: &[T], _: fn(&T) -> Option<Point>) {}
 
-    /// Comes by a point that counts at the next [`Failpoint::strike`].
+    /// Records a hit, but defers the crash to the next [`Failpoint::strike`].
     #[inline(always)]
     pub fn mark(&mut self, _: impl FnOnce() -> Option<Point>) {}
 
-    /// Dies if a point was reached that was marked.
+    /// Crashes if a deferred crash is pending.
     #[inline(always)]
     pub fn strike(&self) {}
 
-    /// Whether it is about to.
+    /// Returns whether a deferred crash is pending.
     #[inline(always)]
     pub fn is_reached(&self) -> bool {
         false
@@ -265,11 +272,11 @@ impl Failpoint {
 
 #[cfg(feature = "failpoints")]
 impl Failpoint {
-    /// Has the node die by `die` at a point: `prepare.logged`, or `prepare.logged:3` for the third
-    /// time that one of its actors comes by it.
+    /// Arms a failpoint that calls `die`. `text` is a name such as `prepare.logged`, or
+    /// `prepare.logged:3` for the third hit in one actor.
     ///
     /// # Errors
-    /// In words, when there is no such point.
+    /// A message that lists the valid names, if `text` is invalid.
     pub fn armed(text: &str, die: fn() -> !) -> Result<Failpoint, String> {
         let (name, turn) = text.split_once(':').unwrap_or((text, "1"));
         let point = Point::ALL.iter().copied().find(|point| point.name() == name);
@@ -282,7 +289,7 @@ impl Failpoint {
         Ok(Failpoint { armed: Some(Armed { point, passes: turn - 1, reached: false, die }) })
     }
 
-    /// Comes by a point, if it is one.
+    /// Records a hit of a point, if any, and crashes if it is the armed one.
     pub fn pass(&mut self, point: impl FnOnce() -> Option<Point>) {
         if !self.is_reached() {
             self.mark(point);
@@ -290,17 +297,17 @@ impl Failpoint {
         }
     }
 
-    /// Whether a point was reached that was marked.
+    /// Returns whether a deferred crash is pending.
     pub fn is_reached(&self) -> bool {
         self.armed.is_some_and(|armed| armed.reached)
     }
 
-    /// Comes by the points of all these.
+    /// Records a hit of the point of each item.
     pub fn pass_all<T>(&mut self, all: &[T], point: fn(&T) -> Option<Point>) {
         all.iter().for_each(|one| self.pass(|| point(one)));
     }
 
-    /// Comes by a point that counts at the next [`Failpoint::strike`].
+    /// Records a hit, but defers the crash to the next [`Failpoint::strike`].
     pub fn mark(&mut self, point: impl FnOnce() -> Option<Point>) {
         if let Some(armed) = &mut self.armed
             && point() == Some(armed.point)
@@ -310,7 +317,7 @@ impl Failpoint {
         }
     }
 
-    /// Dies if a point was reached that was marked.
+    /// Crashes if a deferred crash is pending.
     pub fn strike(&self) {
         if let Some(armed) = self.armed
             && armed.reached
@@ -325,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_name_is_one_points() {
+    fn point_names_are_unique() {
         let mut names: Vec<&str> = Point::ALL.iter().map(|point| point.name()).collect();
         names.sort_unstable();
         names.dedup();
@@ -334,7 +341,7 @@ mod tests {
 
     #[cfg(not(feature = "failpoints"))]
     #[test]
-    fn without_the_feature_nothing_is_kept() {
+    fn failpoint_is_zero_sized_without_feature() {
         assert_eq!(size_of::<Failpoint>(), 0);
     }
 }

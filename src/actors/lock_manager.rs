@@ -1,9 +1,9 @@
-//! The LockManager: the queues of contended keys of all partitions led by this node.
+//! The LockManager: the wait queues for contended keys in all partitions that this node leads.
 
 use super::interval::run_interval;
-use crate::actors::book::Book;
 use crate::actors::bucket;
 use crate::actors::dispatch::Dispatch;
+use crate::actors::router::Router;
 use actix::{
     Actor, ActorFutureExt, AsyncContext, Context, Handler, Message, MessageResult, WrapFuture,
 };
@@ -12,33 +12,33 @@ use quorate_txn::protocol::{ToCoordinator, ToLocks};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often wounds that were not answered are sent again.
+/// How often unanswered wounds are resent.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Claims looked at before the thread's other actors have their turn: about a millisecond's work.
-const STEPS_A_TURN: usize = 8_192;
+/// The lock requests examined before yielding to the thread's other actors: about 1 ms of work.
+const STEPS_PER_TURN: usize = 8_192;
 
 /// The actor around a [`LockQueue`].
 #[derive(Debug, Default)]
 pub struct LockManager {
     table: LockQueue,
     effects: Vec<LockEffect>,
-    /// There is more to do than one turn may take.
+    /// Whether work is left over and a continuation is scheduled.
     working: bool,
-    book: Option<Arc<Book>>,
+    router: Option<Arc<Router>>,
 }
 
-/// A Bucket's message.
+/// A message from a Bucket.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct ForLocks(pub ToLocks);
 
-/// The address book is ready.
+/// Provides the router at startup.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Wire(pub Arc<Book>);
+pub struct Wire(pub Arc<Router>);
 
-/// How many requests wait?
+/// Requests the number of waiting lock requests.
 #[derive(Message)]
 #[rtype(result = "usize")]
 pub struct CountWaiting;
@@ -49,7 +49,7 @@ impl Actor for LockManager {
     fn started(&mut self, ctx: &mut Context<Self>) {
         run_interval(ctx, TICK, |manager, _| {
             manager.table.tick(&mut manager.effects);
-            manager.carry();
+            manager.dispatch_effects();
         });
     }
 }
@@ -58,7 +58,7 @@ impl Handler<Wire> for LockManager {
     type Result = ();
 
     fn handle(&mut self, wire: Wire, _: &mut Context<Self>) {
-        self.book = Some(wire.0);
+        self.router = Some(wire.0);
     }
 }
 
@@ -82,33 +82,33 @@ impl Handler<CountWaiting> for LockManager {
 }
 
 impl LockManager {
-    /// Does what a turn may take, and goes on in another one once the thread's other actors have
-    /// had theirs.
+    /// Does a bounded amount of work. If work remains, continues after yielding to the thread's
+    /// other actors.
     fn work(&mut self, ctx: &mut Context<Self>) {
-        let mut steps = STEPS_A_TURN;
+        let mut steps = STEPS_PER_TURN;
         self.working = !self.table.work(&mut steps, &mut self.effects);
-        self.carry();
+        self.dispatch_effects();
         if self.working {
             let others = tokio::task::yield_now().into_actor(self);
             ctx.spawn(others.map(|(), manager, ctx| manager.work(ctx)));
         }
     }
 
-    fn carry(&mut self) {
-        let Some(book) = &self.book else { return };
+    fn dispatch_effects(&mut self) {
+        let Some(router) = &self.router else { return };
         let mut dispatch = Dispatch::default();
         for effect in self.effects.drain(..) {
             match effect {
                 LockEffect::Grant { partition, ticket } => {
-                    if let Some(Some(placed)) = book.placed.get(partition.index()) {
-                        book.buckets[*placed].do_send(bucket::Granted { partition, ticket });
+                    if let Some(Some(placed)) = router.placed.get(partition.index()) {
+                        router.buckets[*placed].do_send(bucket::Granted { partition, ticket });
                     }
                 }
                 LockEffect::Wound { txn } => {
-                    dispatch.to_coordinator(book, txn.node, ToCoordinator::Wound { txn });
+                    dispatch.to_coordinator(router, txn.node, ToCoordinator::Wound { txn });
                 }
             }
         }
-        dispatch.send(book);
+        dispatch.send(router);
     }
 }

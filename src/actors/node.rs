@@ -1,15 +1,15 @@
-//! A node: its actors, placed and wired, and its listening sockets; and how it stops.
+//! A running node: its threads, actors and listeners, and its shutdown sequence.
 
-mod doors;
+mod listeners;
 mod start;
 
 pub use self::start::{check, start};
 
-use crate::actors::book::Book;
 use crate::actors::bucket;
 use crate::actors::failpoint::Failpoint;
-use crate::actors::log::{self as disk, Log, Stop};
 use crate::actors::metrics::{self, Metrics};
+use crate::actors::router::Router;
+use crate::actors::wal_writer::{self as disk, Stop, WalWriter};
 use crate::metrics::Usage;
 use crate::net::credentials::LatestCredentials;
 use actix::Addr;
@@ -23,132 +23,133 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// How long a stopping node waits for its clients' last replies to be taken.
-const RETIRE_MAX: Duration = Duration::from_secs(5);
+/// How long a stopping node waits for clients to read their last replies.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a stopping node tries to hand over what it leads, and how often it looks.
+/// How long a stopping node tries to transfer its leaderships. The next constant is the polling
+/// interval.
 const HAND_OVER_MAX: Duration = Duration::from_secs(2);
-const HAND_OVER_LOOK: Duration = Duration::from_millis(5);
+const HAND_OVER_POLL: Duration = Duration::from_millis(5);
 
-/// Streams to the port for other nodes that have not said yet who they are.
-pub const STRANGERS_MAX: usize = 16;
+/// The maximum number of unauthenticated connections on the peer port, in addition to one per peer.
+pub const UNAUTHENTICATED_MAX: usize = 16;
 
-/// Where a node's actors live.
+/// The assignment of a node's actors to threads.
 #[derive(Clone, Debug)]
-pub enum Arbiters {
-    /// All on the current arbiter.
-    Here,
-    /// A Bucket on each of these; Log and Archive on one of their own; everything else on the
-    /// current one, which is the first of the Buckets'.
-    On {
-        /// For the Buckets.
+pub enum ThreadLayout {
+    /// All actors run on the current thread.
+    Single,
+    /// One worker thread per Bucket, and three dedicated threads. The remaining actors run on the
+    /// current thread, which must be the first worker thread.
+    Dedicated {
+        /// The worker threads.
         buckets: Vec<ArbiterHandle>,
-        /// For the Log.
+        /// The thread of the WAL writer.
         log: ArbiterHandle,
-        /// For the Archive.
+        /// The thread of the snapshot store.
         archive: ArbiterHandle,
-        /// For the watchdog and the sockets of the control connections.
+        /// The thread of the watchdog and of the control connections' sockets.
         control: ArbiterHandle,
     },
 }
 
-/// What a node is born with, beside its configuration.
+/// The process environment of a node: clocks and hooks that tests can replace.
 #[derive(Clone, Copy, Debug)]
-pub struct Birth {
-    /// The wall clock and the monotonic one.
+pub struct NodeEnv {
+    /// Reads the wall clock and the monotonic clock.
     pub clock: fn() -> Now,
-    /// What the process takes of the machine, where that can be told.
+    /// Returns the process's CPU and memory usage, if the platform reports it.
     pub usage: fn() -> Option<Usage>,
-    /// When it was born.
+    /// The wall-clock time at which the node started.
     pub started: Millis,
-    /// Which boot of the machine this is.
+    /// Returns the machine's boot id, which changes with each reboot.
     pub boot: fn() -> String,
-    /// Stops the process because the node cannot go on, for a reason.
+    /// Terminates the process after a fatal error, with the given reason.
     pub stop: Stop,
-    /// Where a test has it die.
+    /// The point at which a test crashes the node.
     pub failpoint: Failpoint,
 }
 
-/// What a node is protected with.
+/// A node's configured users and credentials.
 #[derive(Debug)]
-pub struct Protection {
-    /// The users that its configuration declares.
+pub struct NodeSecurity {
+    /// The users declared in the configuration.
     pub declared: UserMap,
-    /// Its certificates and secrets.
+    /// The node's certificates and secrets.
     pub credentials: LatestCredentials,
 }
 
-impl Arbiters {
-    /// Where small files are written.
+impl ThreadLayout {
+    /// Returns the thread for I/O on small files.
     fn for_files(&self) -> ArbiterHandle {
         match self {
-            Arbiters::Here => actix_rt::Arbiter::current(),
-            Arbiters::On { archive, .. } => archive.clone(),
+            ThreadLayout::Single => actix_rt::Arbiter::current(),
+            ThreadLayout::Dedicated { archive, .. } => archive.clone(),
         }
     }
 
     /// Returns the control thread.
     fn control(&self) -> ArbiterHandle {
         match self {
-            Arbiters::Here => actix_rt::Arbiter::current(),
-            Arbiters::On { control, .. } => control.clone(),
+            ThreadLayout::Single => actix_rt::Arbiter::current(),
+            ThreadLayout::Dedicated { control, .. } => control.clone(),
         }
     }
 
     fn count(&self) -> usize {
         match self {
-            Arbiters::Here => 1,
-            Arbiters::On { buckets, .. } => buckets.len(),
+            ThreadLayout::Single => 1,
+            ThreadLayout::Dedicated { buckets, .. } => buckets.len(),
         }
     }
 }
 
-/// A node that runs.
+/// A handle to a running node.
 #[derive(Debug)]
 pub struct Node {
-    book: Arc<Book>,
+    router: Arc<Router>,
     connected: Arc<AtomicUsize>,
     clients: JoinHandle<()>,
-    log: Option<Addr<Log>>,
+    log: Option<Addr<WalWriter>>,
     metrics: Addr<Metrics>,
     formed: Option<oneshot::Receiver<()>>,
 }
 
 impl Node {
-    /// Tells once the node serves. To be taken once.
+    /// Returns a channel that is signalled when the node starts serving. Later calls return `None`.
     pub fn take_formed(&mut self) -> Option<oneshot::Receiver<()>> {
         self.formed.take()
     }
 
-    /// Stops: takes no more clients, hands over what it leads if other nodes go on, lets every
-    /// Session answer what it has read, closes.
+    /// Shuts the node down: stops accepting clients, transfers leaderships if other nodes keep
+    /// running, lets each Session reply to the requests it has read, and closes the log.
     ///
-    /// Its peers may dial it to the end: a port without a listener tells them that the process is gone.
-    pub async fn stop(self, others_go_on: bool) {
+    /// The peer port stays open until the process exits, because peers treat a refused connection
+    /// as evidence that the process is gone.
+    pub async fn stop(self, cluster_stays_up: bool) {
         self.metrics.do_send(metrics::Stopping);
         self.clients.abort();
-        if others_go_on {
+        if cluster_stays_up {
             self.hand_over().await;
         }
-        self.book.buckets.iter().for_each(|bucket| bucket.do_send(bucket::Retire));
+        self.router.buckets.iter().for_each(|bucket| bucket.do_send(bucket::Drain));
         let begun = Instant::now();
-        while self.connected.load(Ordering::Relaxed) > 0 && begun.elapsed() < RETIRE_MAX {
+        while self.connected.load(Ordering::Relaxed) > 0 && begun.elapsed() < DRAIN_TIMEOUT {
             sleep(Duration::from_millis(5)).await;
         }
         if let Some(log) = &self.log {
-            // An actor that is gone has nothing to write.
+            // If the actor has already stopped, it has nothing to flush.
             let _ = log.send(disk::Finish).await;
         }
     }
 
-    /// Has the partitions led here led elsewhere, as far as that takes no longer than
-    /// [`HAND_OVER_MAX`].
+    /// Transfers this node's leaderships to other nodes. Gives up after [`HAND_OVER_MAX`].
     async fn hand_over(&self) {
         let begun = Instant::now();
         let mut first = None;
         loop {
             let mut left = 0;
-            for bucket in &self.book.buckets {
+            for bucket in &self.router.buckets {
                 left += bucket.send(bucket::HandOver).await.unwrap_or_default();
             }
             let first = *first.get_or_insert(left);
@@ -159,7 +160,7 @@ impl Node {
                 }
                 return;
             }
-            sleep(HAND_OVER_LOOK).await;
+            sleep(HAND_OVER_POLL).await;
         }
     }
 }

@@ -1,13 +1,17 @@
-//! A Peer: the pair of streams to one other node.
+//! The Peer: the actor that owns the two connections to one other node.
 //!
-//! What becomes of the link is decided in [`quorate_cluster::link`]; the Peer carries. Each node dials
-//! every other. All that two nodes have to say to each other goes over the stream that the one with
-//! the smaller id has dialled: what one turn of the mailbox brought, requests, answers and messages
-//! of groups alike, leaves in one write, and the other node wakes up once for it. Snapshots, pings and
-//! pongs go over the other stream: nothing waits behind the pieces of a snapshot, and a ping waits
-//! behind no batch. The control thread serves that stream's socket (`control.rs`).
-//! When either stream breaks, both are dropped with all that was queued: what a new
-//! link carries was said after the old one broke, and nothing said before is repeated.
+//! [`quorate_cluster::link`] decides the state of the link; the Peer does the I/O. Each node dials
+//! every other node, which gives each pair two connections:
+//!
+//! - The *data* connection is dialled by the node with the smaller id. It carries requests, replies
+//!   and raft messages. All packets of one mailbox turn are sent in one write, so the receiver
+//!   wakes once.
+//! - The *control* connection carries snapshots, pings and pongs. Requests thus never wait behind a
+//!   snapshot, and pings never wait behind a batch. The control thread serves its socket
+//!   (`control.rs`).
+//!
+//! If either connection breaks, both are closed and all queued packets are dropped. A new link
+//! carries only packets produced after the old one broke; nothing is retransmitted.
 
 mod control;
 mod handshake;
@@ -16,22 +20,22 @@ mod requests;
 mod stream;
 
 use super::interval::run_interval;
-use crate::actors::book::Book;
-use crate::actors::bucket::{self, Answer, Failure};
+use crate::actors::bucket::{self, Failure, ReplyTo};
 use crate::actors::coordinator;
 use crate::actors::dispatch::Dispatch;
 use crate::actors::failpoint::{Failpoint, Point};
-use crate::actors::log::{self as disk, Log};
+use crate::actors::router::Router;
 use crate::actors::users;
+use crate::actors::wal_writer::{self as disk, WalWriter};
 use crate::net::credentials::LatestCredentials;
 use crate::net::frame::{Incoming, Outgoing};
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, SpawnHandle};
-use handshake::{introduce, nonce};
+use handshake::{dial_and_handshake, nonce};
 use quorate_base::ids::{Elapsed, Incarnation, LastSeen, NodeId, Now, PartitionId};
 use quorate_batch::Batch;
 use quorate_cluster::barrier::Hello;
-use quorate_cluster::link::{self, DialFailure, Link, LinkEffect, StreamId, Word};
+use quorate_cluster::link::{self, DialFailure, Link, LinkEffect, LinkMessage, StreamId};
 use quorate_txn::protocol::ToPartition;
 use quorate_wire::{Packet, Relayed};
 use requests::fail;
@@ -40,107 +44,108 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use stream::{CLOSED_THERE, Line, Stream, read};
+use stream::{CLOSED_BY_PEER, Stream, StreamSink, read};
 use tokio::sync::{oneshot, watch};
 
 pub use control::ControlThread;
 pub use handshake::accept;
-pub use requests::Answered;
+pub use requests::RequestCompleted;
 
-/// Where a node listens for its peers, and what it is dialled with.
+/// The peer address of a node, and the credentials for dialling it.
 #[derive(Clone, Debug)]
 pub struct Address {
     /// The host.
     pub host: String,
     /// The port.
     pub port: u16,
-    /// This node's proofs.
+    /// This node's certificates and secrets.
     pub credentials: LatestCredentials,
 }
 
-/// The actor.
+/// The actor for the link to one other node.
 #[derive(Debug)]
 pub struct Peer {
     other: NodeId,
     address: Address,
     control: ControlThread,
     link: Link,
-    /// What the link wants done.
+    /// The link's pending effects.
     effects: Vec<LinkEffect>,
     clock: fn() -> Now,
-    /// Since it began: a machine that was suspended, or a virtual one that was paused, has not served
-    /// meanwhile, and others have taken back what they had asked.
+    /// The time since the actor started, including time in which the machine was suspended or
+    /// paused. The other node's timeouts keep running then, and it may abandon its requests.
     elapsed: Elapsed,
-    /// Bytes that may wait for a node that does not read before it is taken for lost.
+    /// The maximum number of bytes queued for a node that does not read. Beyond it, the link is
+    /// closed.
     queue_max: usize,
-    book: Option<Arc<Book>>,
-    log: Option<Addr<Log>>,
-    /// The nodes of the cluster, in order.
+    router: Option<Arc<Router>>,
+    log: Option<Addr<WalWriter>>,
+    /// The ids of all nodes in the cluster, sorted.
     nodes: Vec<NodeId>,
-    /// Those of the link, and those that may become part of it.
+    /// The link's connections, and candidates that are still in the handshake.
     streams: SmallVec<[Stream; 2]>,
     next_stream: StreamId,
     /// The end of the serving lease, for the other node's requests that wait on this node.
     lease: watch::Sender<Now>,
-    /// Asked over the link that stands.
-    pending: BTreeMap<u64, (Batch, Answer)>,
-    /// Asked over links that are lost: the node may still execute it.
-    adrift: Vec<(Batch, Answer)>,
-    /// Received, and not passed on yet.
+    /// The requests in flight on the current link.
+    pending: BTreeMap<u64, (Batch, ReplyTo)>,
+    /// Requests sent on links that have since broken. The other node may still execute them.
+    orphaned: Vec<(Batch, ReplyTo)>,
+    /// Commit protocol messages that were received but not yet delivered.
     dispatch: Dispatch,
     flushing: bool,
-    /// The attempt to dial that is under way.
+    /// The dial in progress.
     attempt: Option<SpawnHandle>,
     failpoint: Failpoint,
 }
 
-/// The address book is ready: dial.
+/// Provides the router at startup, and starts dialling.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Wire(pub Arc<Book>, pub Option<Addr<Log>>);
+pub struct Wire(pub Arc<Router>, pub Option<Addr<WalWriter>>);
 
-/// A replica of the other node, of this generation, is in a group.
+/// Records that a raft group contains a replica of the other node with this generation.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Seen(pub u32);
 
-/// This node goes on in a later life: what was linked with the one before is linked anew.
+/// Raises this node's incarnation, and re-establishes a link that was made under the old one.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Relive(pub Incarnation);
+pub struct SetIncarnation(pub Incarnation);
 
-/// Send this packet, if the node can be reached.
+/// Sends a packet, or drops it if the node is unreachable.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Convey(pub Packet);
+pub struct SendPacket(pub Packet);
 
-/// Send these packets, in this order. What may go by way of other nodes does so too while this one
-/// does not answer.
+/// Sends packets in order. While the node is unreachable or suspected, eligible packets are also
+/// relayed through other nodes.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct ConveyAll(pub Vec<Packet>);
+pub struct SendPackets(pub Vec<Packet>);
 
-/// This node is formed and cannot verify its replicas of these partitions: introductions say so
-/// from now on.
+/// Updates the handshake message: the cluster is formed, and this node's replicas of these
+/// partitions are unverified.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Restate(pub Vec<PartitionId>);
+pub struct UpdateHello(pub Vec<PartitionId>);
 
-/// The other node has dialled and introduced itself.
+/// An incoming connection on which the other node has sent its `Hello`.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Introduced {
-    /// Its introduction.
+pub struct HelloReceived {
+    /// The other node's handshake message.
     pub hello: Hello,
-    /// From where it has dialled.
+    /// The remote address.
     pub from: String,
-    /// The stream, and what was read of it beyond the introduction.
+    /// The connection.
     pub stream: quorate_transport::stream::Stream,
-    /// Bytes after the introduction.
+    /// The bytes that were read beyond the `Hello`.
     pub rest: Vec<u8>,
 }
 
-/// A stream has ended.
+/// A notification that a connection has closed.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct Closed {
@@ -148,13 +153,13 @@ struct Closed {
     why: String,
 }
 
-/// Write what was queued since the mailbox was last empty.
+/// Writes the packets queued since the last flush.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct Flush;
 
 impl Peer {
-    /// The Peer of node `other`, over this link.
+    /// Creates the Peer for node `other`.
     pub fn new(
         other: NodeId,
         address: Address,
@@ -173,14 +178,14 @@ impl Peer {
             clock,
             elapsed: Elapsed::since(clock()),
             queue_max,
-            book: None,
+            router: None,
             log: None,
             nodes: Vec::new(),
             streams: SmallVec::new(),
             next_stream: 0,
             lease: watch::Sender::default(),
             pending: BTreeMap::new(),
-            adrift: Vec::new(),
+            orphaned: Vec::new(),
             dispatch: Dispatch::default(),
             flushing: false,
             attempt: None,
@@ -192,23 +197,23 @@ impl Peer {
         self.elapsed.at((self.clock)())
     }
 
-    /// A stream has ended, or ends because of what came on it.
+    /// Handles a connection that has closed, or closes one after a protocol error.
     fn close(&mut self, stream: StreamId, why: &str, ctx: &mut Context<Self>) {
         let now = self.now_ms();
-        self.link.closed(stream, why, why == CLOSED_THERE, now, &mut self.effects);
-        self.carry(ctx);
+        self.link.closed(stream, why, why == CLOSED_BY_PEER, now, &mut self.effects);
+        self.apply_effects(ctx);
     }
 
     fn dial(&mut self, ctx: &mut Context<Self>) {
         let now = self.now_ms();
         let Some(hello) = self.link.dial(nonce(), now) else { return };
-        let attempt = introduce(self.address.clone(), self.other, hello).into_actor(self);
+        let attempt = dial_and_handshake(self.address.clone(), self.other, hello).into_actor(self);
         self.attempt = Some(ctx.spawn(attempt.map(|result, peer, ctx| {
             let now = peer.now_ms();
             match result {
                 Ok((stream, hello, rest)) => {
                     let id = peer.open(stream, rest, peer.link.dials_data(), ctx);
-                    peer.link.answered(id, hello, now, &mut peer.effects);
+                    peer.link.on_dial_response(id, hello, now, &mut peer.effects);
                 }
                 Err(failure) => {
                     if let DialFailure::Unreachable(why) = &failure {
@@ -217,11 +222,11 @@ impl Peer {
                     peer.link.dial_failed(failure, now, &mut peer.effects);
                 }
             }
-            peer.carry(ctx);
+            peer.apply_effects(ctx);
         })));
     }
 
-    /// Takes a stream and reads it. Returns its name.
+    /// Registers a connection, starts its reader, and returns its id.
     fn open(
         &mut self,
         stream: quorate_transport::stream::Stream,
@@ -235,13 +240,13 @@ impl Peer {
         let line = if is_data {
             let (reader, writer) = stream.split();
             let reader = actix_rt::spawn(read(reader, rest, id, opened, ctx.address()));
-            Line::Data { writer, reader }
+            StreamSink::Data { writer, reader }
         } else {
             self.control.serve(stream, rest, id, opened, ctx.address())
         };
         self.streams.push(Stream {
             id,
-            line: Rc::new(line),
+            sink: Rc::new(line),
             open: Some(open),
             out: Vec::new(),
             written: 0,
@@ -252,39 +257,39 @@ impl Peer {
         id
     }
 
-    /// Does what the link wants done.
-    fn carry(&mut self, ctx: &mut Context<Self>) {
+    /// Executes the link's pending effects.
+    fn apply_effects(&mut self, ctx: &mut Context<Self>) {
         while !self.effects.is_empty() {
             for effect in std::mem::take(&mut self.effects) {
-                self.carry_one(effect, ctx);
+                self.apply_effect(effect, ctx);
             }
         }
     }
 
-    fn carry_one(&mut self, effect: LinkEffect, ctx: &mut Context<Self>) {
+    fn apply_effect(&mut self, effect: LinkEffect, ctx: &mut Context<Self>) {
         let other = self.other;
         match effect {
             LinkEffect::Dial => self.dial(ctx),
             LinkEffect::Retry(after_ms) => {
                 ctx.run_later(Duration::from_millis(after_ms), |peer, ctx| peer.tick(ctx));
             }
-            LinkEffect::HangUp => {
+            LinkEffect::CancelDial => {
                 log::debug!(target: "peer", "node {other}: timed out");
                 if let Some(attempt) = self.attempt.take() {
                     ctx.cancel_future(attempt);
                 }
             }
-            LinkEffect::Say(stream, word) => {
+            LinkEffect::Send(stream, word) => {
                 let packet = match word {
-                    Word::Claim(nonce) => Packet::Claim(nonce),
-                    Word::Yours(nonce, yours) => Packet::Yours(nonce, yours),
-                    Word::Ping { number, seen, abandoned, busy } => {
+                    LinkMessage::Claim(nonce) => Packet::Claim(nonce),
+                    LinkMessage::Yours(nonce, yours) => Packet::ClaimReply(nonce, yours),
+                    LinkMessage::Ping { number, seen, abandoned, busy } => {
                         Packet::Ping { number, seen, abandoned, busy }
                     }
-                    Word::Pong(number) => Packet::Pong(number),
+                    LinkMessage::Pong(number) => Packet::Pong(number),
                     // Only the control thread reports that this node is busy.
-                    Word::Busy(_) => return,
-                    Word::Keepalive => Packet::Keepalive,
+                    LinkMessage::Busy(_) => return,
+                    LinkMessage::Keepalive => Packet::Keepalive,
                 };
                 self.queue_on(stream, &packet, ctx);
             }
@@ -302,101 +307,101 @@ impl Peer {
                     if of_link.contains(&Some(stream.id))
                         && let Some(open) = stream.open.take()
                     {
-                        if let Line::Control { .. } = *stream.line {
+                        if let StreamSink::Control { .. } = *stream.sink {
                             // The handshake must precede the first `Busy`. This write cannot fail.
                             let _ = stream.write();
                         }
-                        // A reader that has ended says so itself.
+                        // If the reader has exited, it has already sent `Closed`.
                         let _ = open.send(());
                     }
                 }
                 log::info!(target: "peer", "linked with node {other}");
-                if let Some(book) = &self.book {
-                    for bucket in &book.buckets {
+                if let Some(router) = &self.router {
+                    for bucket in &router.buckets {
                         bucket.do_send(bucket::NodeUp(hello.clone()));
                     }
-                    book.users.do_send(users::Linked(other));
-                    book.coordinator.do_send(coordinator::NodeUp(hello));
+                    router.users.do_send(users::Linked(other));
+                    router.coordinator.do_send(coordinator::NodeUp(hello));
                 }
             }
             LinkEffect::Suspect => {
                 log::warn!(target: "peer", "node {other} does not answer, suspected");
-                self.tell_suspected(true);
-                self.give_up();
+                self.notify_suspected(true);
+                self.fail_abandoned();
             }
             LinkEffect::Trust => {
                 log::info!(target: "peer", "node {other} answers again");
-                self.tell_suspected(false);
+                self.notify_suspected(false);
             }
             LinkEffect::Busy => {
-                if let Some(book) = &self.book {
-                    book.tell_busy(other);
+                if let Some(router) = &self.router {
+                    router.notify_busy(other);
                 }
             }
             LinkEffect::Revoke => self.revoke_lease(),
             LinkEffect::Down(why) => {
                 log::warn!(target: "peer", "lost node {other}: {why}");
                 self.revoke_lease();
-                self.adrift.extend(std::mem::take(&mut self.pending).into_values());
-                self.give_up();
-                self.tell_down(None, false);
+                self.orphaned.extend(std::mem::take(&mut self.pending).into_values());
+                self.fail_abandoned();
+                self.notify_down(None, false);
             }
             LinkEffect::Final => {
-                for (batch, answer) in std::mem::take(&mut self.adrift) {
+                for (batch, answer) in std::mem::take(&mut self.orphaned) {
                     fail(answer, batch, Failure::Unknown(other));
                 }
             }
-            LinkEffect::Ended { life, dead } => self.tell_down(Some(life), dead),
+            LinkEffect::Ended { incarnation, dead } => self.notify_down(Some(incarnation), dead),
             LinkEffect::Seen(seen) => {
                 if let Some(log) = &self.log {
                     log.do_send(disk::Seen(other, seen));
                 }
             }
-            LinkEffect::Outlived(seen) => {
-                if let Some(book) = &self.book {
-                    book.coordinator.do_send(coordinator::Outlived(other, seen));
+            LinkEffect::StaleIncarnation(seen) => {
+                if let Some(router) = &self.router {
+                    router.coordinator.do_send(coordinator::StaleIncarnation(other, seen));
                 }
             }
-            LinkEffect::Complain(complaint) => log::warn!(target: "peer", "{complaint}"),
+            LinkEffect::Warn(complaint) => log::warn!(target: "peer", "{complaint}"),
         }
     }
 
-    /// Remembers a generation of the other node's replicas.
-    fn see(&mut self, generation: u32, ctx: &mut Context<Self>) {
-        self.link.see(LastSeen { generation, ..LastSeen::default() }, &mut self.effects);
-        self.carry(ctx);
+    /// Records a generation of the other node's replicas.
+    fn record_generation(&mut self, generation: u32, ctx: &mut Context<Self>) {
+        self.link.record_seen(LastSeen { generation, ..LastSeen::default() }, &mut self.effects);
+        self.apply_effects(ctx);
     }
 
-    fn tell_suspected(&self, suspected: bool) {
-        if let Some(book) = &self.book {
-            for bucket in &book.buckets {
+    fn notify_suspected(&self, suspected: bool) {
+        if let Some(router) = &self.router {
+            for bucket in &router.buckets {
                 bucket.do_send(bucket::NodeSuspected { node: self.other, suspected });
             }
             let told = coordinator::NodeSuspected { node: self.other, suspected };
-            book.coordinator.do_send(told);
+            router.coordinator.do_send(told);
         }
     }
 
-    fn tell_down(&self, ended: Option<Incarnation>, dead: bool) {
-        if let Some(book) = &self.book {
-            for bucket in &book.buckets {
+    fn notify_down(&self, ended: Option<Incarnation>, dead: bool) {
+        if let Some(router) = &self.router {
+            for bucket in &router.buckets {
                 bucket.do_send(bucket::NodeDown { node: self.other, ended, dead });
             }
-            book.coordinator.do_send(coordinator::NodeDown(self.other));
+            router.coordinator.do_send(coordinator::NodeDown(self.other));
         }
     }
 
     fn tick(&mut self, ctx: &mut Context<Self>) {
         let now = self.now_ms();
         self.link.tick(now, &mut self.effects);
-        self.carry(ctx);
+        self.apply_effects(ctx);
         if self.link.is_suspected() {
-            self.give_up();
+            self.fail_abandoned();
         }
     }
 
-    /// Queues a packet on one of the streams. False when it fits no frame; a packet for a node that
-    /// is not there is as good as sent.
+    /// Queues a packet on the appropriate connection. Returns false if it is too large to encode. A
+    /// packet for a disconnected node is dropped and counts as sent.
     fn queue(&mut self, packet: &Packet, ctx: &mut Context<Self>) -> bool {
         if !self.link.is_up() {
             return true;
@@ -412,8 +417,8 @@ impl Peer {
         let Some(stream) = self.streams.iter_mut().find(|one| one.id == stream) else {
             return true;
         };
-        // A single packet may always wait, however long it is.
-        let waiting = stream.out.len() - stream.written + stream.outgoing.waiting();
+        // Measure before adding the packet, so that a single packet of any size is allowed.
+        let waiting = stream.out.len() - stream.written + stream.outgoing.queued_bytes();
         if let Err(error) = stream.push(packet) {
             log::error!(target: "peer", "cannot tell node {}: {error}", self.other);
             return false;
@@ -432,13 +437,13 @@ impl Peer {
         true
     }
 
-    /// Asks all other nodes to pass a packet on, if it is one of those. Which of them reach the node
-    /// is not known here, and whatever comes several times counts once.
+    /// Sends a relayable packet through all other nodes. This node does not know which of them can
+    /// reach the target, and duplicates are harmless.
     fn relay(&self, packet: &Packet) {
-        let Some(book) = &self.book else { return };
-        let Some(relayed) = Relayed::of(packet, |id| book.is_replicated(id)) else { return };
-        for (_, peer) in book.peers.iter().filter(|(id, _)| **id != self.other) {
-            peer.do_send(Convey(Packet::Relay(self.other, relayed.clone())));
+        let Some(router) = &self.router else { return };
+        let Some(relayed) = Relayed::of(packet, |id| router.is_replicated(id)) else { return };
+        for (_, peer) in router.peers.iter().filter(|(id, _)| **id != self.other) {
+            peer.do_send(SendPacket(Packet::Relay(self.other, relayed.clone())));
         }
     }
 
@@ -447,13 +452,13 @@ impl Peer {
         for stream in self.streams.iter_mut().filter(|stream| stream.blocked.is_none()) {
             match stream.write() {
                 Ok(true) => {}
-                Ok(false) => full.push((stream.id, stream.line.clone())),
+                Ok(false) => full.push((stream.id, stream.sink.clone())),
                 Err(error) => ended.push((stream.id, error.to_string())),
             }
         }
         for (id, line) in full {
             let writable = async move {
-                // There may be room: the arbiter's other tasks go first all the same.
+                // The socket may be writable already, but the thread's other tasks run first.
                 tokio::task::yield_now().await;
                 line.writable().await
             };
@@ -498,9 +503,9 @@ impl Handler<Wire> for Peer {
     fn handle(&mut self, wire: Wire, ctx: &mut Context<Self>) {
         self.nodes = wire.0.peers.keys().copied().chain([wire.0.node]).collect();
         self.nodes.sort_unstable();
-        (self.book, self.log) = (Some(wire.0), wire.1);
+        (self.router, self.log) = (Some(wire.0), wire.1);
         self.link.begin(&mut self.effects);
-        self.carry(ctx);
+        self.apply_effects(ctx);
     }
 }
 
@@ -508,32 +513,32 @@ impl Handler<Seen> for Peer {
     type Result = ();
 
     fn handle(&mut self, Seen(generation): Seen, ctx: &mut Context<Self>) {
-        self.see(generation, ctx);
+        self.record_generation(generation, ctx);
     }
 }
 
-impl Handler<Relive> for Peer {
+impl Handler<SetIncarnation> for Peer {
     type Result = ();
 
-    fn handle(&mut self, Relive(life): Relive, ctx: &mut Context<Self>) {
+    fn handle(&mut self, SetIncarnation(incarnation): SetIncarnation, ctx: &mut Context<Self>) {
         let now = self.now_ms();
-        self.link.relive(life, now, &mut self.effects);
-        self.carry(ctx);
+        self.link.bump_incarnation(incarnation, now, &mut self.effects);
+        self.apply_effects(ctx);
     }
 }
 
-impl Handler<Convey> for Peer {
+impl Handler<SendPacket> for Peer {
     type Result = ();
 
-    fn handle(&mut self, Convey(packet): Convey, ctx: &mut Context<Self>) {
+    fn handle(&mut self, SendPacket(packet): SendPacket, ctx: &mut Context<Self>) {
         self.queue(&packet, ctx);
     }
 }
 
-impl Handler<ConveyAll> for Peer {
+impl Handler<SendPackets> for Peer {
     type Result = ();
 
-    fn handle(&mut self, ConveyAll(mut packets): ConveyAll, ctx: &mut Context<Self>) {
+    fn handle(&mut self, SendPackets(mut packets): SendPackets, ctx: &mut Context<Self>) {
         let is_away = !self.link.is_up() || self.link.is_suspected();
         for packet in &mut packets {
             if let Packet::Partition(to, ToPartition::Prepare(_), proof) = packet {
@@ -547,12 +552,12 @@ impl Handler<ConveyAll> for Peer {
     }
 }
 
-impl Handler<Restate> for Peer {
+impl Handler<UpdateHello> for Peer {
     type Result = ();
 
-    fn handle(&mut self, Restate(unsound): Restate, _: &mut Context<Self>) {
+    fn handle(&mut self, UpdateHello(unverified): UpdateHello, _: &mut Context<Self>) {
         let own = self.link.own_mut();
-        (own.formed, own.unsound) = (true, unsound);
+        (own.formed, own.unverified) = (true, unverified);
     }
 }
 

@@ -1,13 +1,15 @@
-//! What a node finds on its disk when it starts, and the partitions made of it.
+//! Startup recovery: opens the data directory, and rebuilds the partitions from snapshots and the
+//! log.
 
-use crate::actors::coordinator::Kept;
+use crate::actors::coordinator::LoggedReplica;
 use quorate_base::error::{Corrupt, Error, Result};
 use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, TableIndex};
 use quorate_cluster::topology::Placement;
 use quorate_commands::Redis;
 use quorate_config::{Config, Durability};
 use quorate_consensus::{
-    Group, Recovered as RecoveredGroup, ReplicaId, Setup, SnapshotMeta, Survivor, survive,
+    Group, GroupConfig, Recovered as RecoveredGroup, ReplicaId, SnapshotMeta, UnsafeRecovery,
+    plan_unsafe_recovery,
 };
 use quorate_partition::Partition;
 use quorate_partition::replica::Replica;
@@ -24,62 +26,64 @@ use std::path::Path;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Ticks of a group's clock between two heartbeats.
+/// The number of raft ticks between heartbeats.
 const HEARTBEAT_TICKS: usize = 2;
 
-/// A segment is preallocated by so many bytes at a time.
+/// The number of bytes by which a segment is preallocated at a time.
 const STEP_BYTES: u64 = 4 << 20;
 
-/// A node's disk, opened.
-pub struct Found {
-    /// The data directory, in use by this process.
+/// The state recovered from a node's data directory.
+pub struct RecoveredState {
+    /// The data directory, locked by this process.
     pub directory: Directory,
-    /// Which nodes hold what.
+    /// The assignment of replicas to nodes.
     pub placement: Arc<Placement>,
-    /// The log, ready to be appended to.
+    /// The log, ready for appends.
     pub log: SegmentLog,
     /// The snapshots.
     pub snapshots: Snapshots,
-    /// The node's life.
-    pub life: Incarnation,
+    /// The node's new incarnation.
+    pub incarnation: Incarnation,
     groups: BTreeMap<PartitionId, GroupLog>,
     latest: BTreeMap<PartitionId, Snapshot>,
     begun: Instant,
-    /// Log records that were read, and the tail that was cut.
+    /// The number of log records read. `torn` describes the torn tail that was truncated, if any.
     records: u64,
     torn: Option<Torn>,
-    /// Partitions and their items made of it so far.
+    /// The number of partitions rebuilt so far. `items` counts their keys.
     partitions: usize,
     items: usize,
 }
 
-/// Opens a node's data directory and reads its log, with the room set aside for it if need be.
+/// Opens a node's data directory and reads its log. If the disk is full, releases the reserved
+/// space and retries.
 ///
 /// # Errors
-/// When it is another's, in use, damaged or cannot be written: with the file named.
-pub fn open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<Found> {
-    let dir = config.data_of(node);
-    let found = match open_as_it_is(config, node, boot, clock) {
-        Err(error @ Error::Full(_)) if reserve::give_up(&RealDisk, &dir) => {
+/// When the directory belongs to another node, is in use, is corrupt or is not writable. The error
+/// names the file.
+pub fn open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<RecoveredState> {
+    let dir = config.data_dir(node);
+    let found = match try_open(config, node, boot, clock) {
+        Err(error @ Error::DiskFull(_)) if reserve::release(&RealDisk, &dir) => {
             log::warn!(target: "node", "{error}; the room set aside is used to start");
-            open_as_it_is(config, node, boot, clock)
+            try_open(config, node, boot, clock)
         }
         outcome => outcome,
     }?;
-    if let Err(error) = reserve::keep(&RealDisk, &dir) {
+    if let Err(error) = reserve::ensure(&RealDisk, &dir) {
         log::warn!(target: "node", "no room is set aside for another start: {error}");
     }
     Ok(found)
 }
 
-fn open_as_it_is(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<Found> {
+fn try_open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<RecoveredState> {
     let begun = Instant::now();
     let owner = owner(config, node);
     let mut directory =
-        Directory::open(RealDisk, &config.data_of(node), owner.clone(), &layout(config))?;
+        Directory::open(RealDisk, &config.data_dir(node), owner.clone(), &layout(config))?;
     let placement = Arc::new(stored_placement(config, node, directory.placement())?);
     let snapshots = Snapshots::open(RealDisk, &directory.snapshots_dir())?;
-    let latest = choose(config, &snapshots)?;
+    let latest = choose_snapshots(config, &snapshots)?;
     let timing = config.replication;
     let options = Options {
         segment_bytes: timing.segment,
@@ -92,8 +96,8 @@ fn open_as_it_is(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Re
         ..Options::new(owner)
     };
     let (mut log, found) = SegmentLog::open(RealDisk, &directory.log_dir(), options)?;
-    match_up(&latest, &found.groups, &mut log, &directory.snapshots_dir())?;
-    latest.iter().for_each(|(id, snapshot)| log.note_snapshot(*id, snapshot.bytes));
+    reconcile_snapshots(&latest, &found.groups, &mut log, &directory.snapshots_dir())?;
+    latest.iter().for_each(|(id, snapshot)| log.set_snapshot_size(*id, snapshot.bytes));
     directory.mark_segment(log.newest())?;
     if directory.was_interrupted() {
         // Other replicas may hold writes that this log has lost. Under the old writer id, the
@@ -104,8 +108,8 @@ fn open_as_it_is(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Re
         });
         let term = |id: &PartitionId| {
             let log = found.groups.get(id)?;
-            // A group's state begins with its term; an entry has it behind its kind, and may have reached the
-            // disk before the state.
+            // The term is at the start of a group's state, and after the kind byte of an entry. An
+            // entry may have reached the disk before the state.
             let state = log.state.as_ref().and_then(|state| state.first_chunk());
             let last = log.entries.last().and_then(|(_, entry)| entry.get(1..)?.first_chunk());
             state.max(last).is_some().then(|| {
@@ -117,13 +121,13 @@ fn open_as_it_is(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Re
         let copies: Vec<_> = copies.map(|id| (id, term(&id).unwrap_or(0))).collect();
         directory.rename_writers(copies, clock.0 / 1000)?;
     }
-    let life = directory.mark_running(boot, clock, unsynced(config, &placement, node))?;
-    Ok(Found {
+    let incarnation = directory.mark_running(boot, clock, unsynced(config, &placement, node))?;
+    Ok(RecoveredState {
         directory,
         placement,
         log,
         snapshots,
-        life,
+        incarnation,
         groups: found.groups,
         latest,
         begun,
@@ -134,27 +138,28 @@ fn open_as_it_is(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Re
     })
 }
 
-/// A copy that is to go on without a majority of its group.
-pub struct Alone {
+/// A replica that unsafe recovery will run without a majority of its group.
+pub struct ForcedReplica {
     /// The partition.
     pub id: PartitionId,
-    /// What it has to log for that.
-    pub survivor: Survivor,
+    /// The state and entries that the replica must log to do so.
+    pub survivor: UnsafeRecovery,
 }
 
-/// The partitions on a stopped node that have lost their majority with the `lost` nodes. If
-/// `accepted`, the copies here are the only ones that count when the node starts.
+/// Runs unsafe recovery on a stopped node. Returns the partitions that have no majority without the
+/// `lost` nodes. If `accepted`, also makes the local replicas the only voters of these partitions;
+/// otherwise this is a dry run.
 ///
 /// # Errors
 /// When the data directory is in use or cannot be read, or when the cluster was never formed.
-pub fn go_on_alone(
+pub fn force_new_cluster(
     config: &Config,
     node: NodeId,
     lost: &[NodeId],
     boot: &str,
     clock: Millis,
     accepted: bool,
-) -> Result<Vec<Alone>> {
+) -> Result<Vec<ForcedReplica>> {
     let mut found = open(config, node, boot, clock)?;
     if !found.directory.is_formed() {
         let problem = format!("node {node} was never part of a formed cluster");
@@ -178,28 +183,29 @@ pub fn go_on_alone(
             setup(config, placement, id, node, generation, Incarnation(0), KeyHasher::new(0));
         let recovered =
             RecoveredGroup { state: log.state.map(Into::into), snapshot, entries: log.entries };
-        let survivor = survive(&setup, recovered, lost)
+        let survivor = plan_unsafe_recovery(&setup, recovered, lost)
             .map_err(|why| Error::Config(format!("partition {id} cannot go on here: {why}")))?;
         let Some(survivor) = survivor else { continue };
         records.state(id, &survivor.state);
         for entry in &survivor.entries {
             records.entry(id, entry.index, &[&entry.head, &entry.data]);
         }
-        all.push(Alone { id, survivor });
+        all.push(ForcedReplica { id, survivor });
     }
     if accepted && !all.is_empty() {
         found.log.write(&records)?;
         found.log.sync()?;
-        // No node is left that could verify them.
-        let suspects = found.directory.suspects();
+        // No node is left that could verify these replicas.
+        let suspects = found.directory.unverified();
         let trusted = all.iter().map(|one| one.id).filter(|id| suspects.contains(id));
         let trusted: Vec<PartitionId> = trusted.collect();
-        found.directory.settle(&[], &trusted, 0)?;
+        found.directory.resolve_unverified(&[], &trusted, 0)?;
     }
     Ok(all)
 }
 
-/// Opens the data directory of a node that logs nothing: it remembers the node's lives.
+/// Opens the data directory of a node without a log. The directory still stores the node's
+/// incarnation.
 ///
 /// # Errors
 /// As [`open`].
@@ -210,9 +216,9 @@ pub fn open_record(
     clock: Millis,
 ) -> Result<(Directory, Incarnation)> {
     let mut directory =
-        Directory::open(RealDisk, &config.data_of(node), owner(config, node), &layout(config))?;
-    let life = directory.mark_running(boot, clock, [])?;
-    Ok((directory, life))
+        Directory::open(RealDisk, &config.data_dir(node), owner(config, node), &layout(config))?;
+    let incarnation = directory.mark_running(boot, clock, [])?;
+    Ok((directory, incarnation))
 }
 
 /// Checks that the node's data directory matches the configuration, without changing it. Returns
@@ -221,20 +227,20 @@ pub fn open_record(
 /// # Errors
 /// The errors of [`open`] that do not require reading the log or the snapshots.
 pub fn check(config: &Config, node: NodeId) -> Result<bool> {
-    let path = config.data_of(node);
+    let path = config.data_dir(node);
     let found = Directory::inspect(&RealDisk, &path, owner(config, node), &layout(config))?;
     stored_placement(config, node, found.placement.as_deref())?;
     Ok(found.is_in_use)
 }
 
-/// How a new cluster is placed.
+/// Returns the replica placement of a new cluster.
 pub fn new_placement(config: &Config) -> Placement {
     let partitions = (0..config.groups()).map(PartitionId);
     Placement::new(partitions.map(|id| config.replicas_of(id)).collect())
 }
 
-/// What a data directory is to know of what lies in it. How it is placed is written into a new one;
-/// one that knows its placement keeps it.
+/// Returns the layout settings that the data directory records. The placement is written only to a
+/// new directory; an existing directory keeps its own.
 fn layout(config: &Config) -> Vec<(&'static str, String)> {
     let mut layout = config.layout();
     if !layout.is_empty() {
@@ -243,11 +249,12 @@ fn layout(config: &Config) -> Vec<(&'static str, String)> {
     layout
 }
 
-/// The placement that a data directory knows.
+/// Parses and validates the placement stored in a data directory. Returns the default placement if
+/// none is stored.
 fn stored_placement(config: &Config, node: NodeId, stored: Option<&str>) -> Result<Placement> {
     let Some(stored) = stored else { return Ok(new_placement(config)) };
     let wrong = |why: String| {
-        let dir = config.data_of(node);
+        let dir = config.data_dir(node);
         Error::Directory(format!(
             "the placement (layout.placement) in {} is wrong: {why}. Put the directory back as it \
              was, or move it away and start the node again: what others have copies of, it is given \
@@ -265,9 +272,14 @@ fn owner(config: &Config, node: NodeId) -> Identity {
     Identity { cluster: config.cluster().to_owned(), node }
 }
 
-/// The snapshot that each partition is made of again: the newest. Where one stands before it, it may
-/// have come from another node and not have been restored yet: one that cannot be is removed.
-fn choose(config: &Config, snapshots: &Snapshots) -> Result<BTreeMap<PartitionId, Snapshot>> {
+/// Selects the newest usable snapshot of each partition.
+///
+/// If an older snapshot still exists, the newest may have come from another node and never been
+/// restored. It is then test-restored, and deleted if it is corrupt.
+fn choose_snapshots(
+    config: &Config,
+    snapshots: &Snapshots,
+) -> Result<BTreeMap<PartitionId, Snapshot>> {
     let hasher = KeyHasher::new(config.hash_seed());
     let mut all: BTreeMap<PartitionId, Vec<Snapshot>> = BTreeMap::new();
     for snapshot in snapshots.all()? {
@@ -300,12 +312,12 @@ fn choose(config: &Config, snapshots: &Snapshots) -> Result<BTreeMap<PartitionId
     Ok(latest)
 }
 
-/// Sees to it that log and snapshots belong together.
+/// Checks that the log and the snapshots are consistent.
 ///
-/// A log that begins behind a snapshot needs that one or a later one. The other way round, a node
-/// may have died between a snapshot and the word of it in the log, which is said now: what is
-/// appended next has to follow something.
-fn match_up(
+/// A log that was truncated at a snapshot needs that snapshot or a later one. Conversely, the node
+/// may have crashed after writing a snapshot but before recording it in the log. The missing record
+/// is written now, so that the next entry does not follow a gap.
+fn reconcile_snapshots(
     latest: &BTreeMap<PartitionId, Snapshot>,
     groups: &BTreeMap<PartitionId, GroupLog>,
     log: &mut SegmentLog,
@@ -331,10 +343,10 @@ fn meta_of(reader: &SnapshotReader) -> Result<SnapshotMeta> {
     meta.ok_or_else(|| reader.damaged("what it says about itself makes no sense"))
 }
 
-/// The replica that a snapshot holds, and what the snapshot says about itself.
+/// Loads a snapshot, and returns its metadata and the replica.
 ///
 /// # Errors
-/// [`Error::Corrupt`] names file and offset.
+/// [`Error::Corrupt`], with the file and offset.
 pub fn restore(
     config: &Config,
     mut reader: SnapshotReader,
@@ -360,17 +372,17 @@ pub fn restore(
     Ok((meta, replica))
 }
 
-impl Found {
-    /// A replicated partition as its log has it.
+impl RecoveredState {
+    /// Rebuilds a partition from its snapshot and log.
     ///
     /// # Errors
-    /// When its log cannot be one.
+    /// When the snapshot cannot be restored or the log is not a valid raft log.
     pub fn partition(
         &mut self,
         config: &Config,
         id: PartitionId,
         node: NodeId,
-        life: Incarnation,
+        incarnation: Incarnation,
         hasher: KeyHasher,
     ) -> Result<Partition<Redis>> {
         let log = self.groups.remove(&id).unwrap_or_default();
@@ -382,7 +394,7 @@ impl Found {
         let (snapshot, replica) = restored.unzip();
         let replica = replica.unwrap_or_else(|| Replica::new(id, hasher));
         let generation = self.directory.replica_of(id);
-        let setup = setup(config, &self.placement, id, node, generation, life, hasher);
+        let setup = setup(config, &self.placement, id, node, generation, incarnation, hasher);
         let recovered = RecoveredGroup {
             state: log.state.map(Into::into),
             snapshot: snapshot.clone(),
@@ -392,29 +404,29 @@ impl Found {
             .map_err(|why| Error::Config(format!("partition {id} cannot be recovered: {why}")))?;
         self.partitions += 1;
         self.items += TableIndex::all().map(|table| replica.tables().len(table)).sum::<usize>();
-        let mut partition = Partition::replicated(id, node, life, replica, group);
+        let mut partition = Partition::replicated(id, node, incarnation, replica, group);
         if let (Some(meta), Some(latest)) = (snapshot, latest) {
             partition.recovered_from(meta, latest.bytes);
         }
         Ok(partition)
     }
 
-    /// What the disk says of the replica of a partition that `bucket` has on `node`.
-    pub fn kept(&self, id: PartitionId, bucket: usize, node: NodeId) -> Kept {
+    /// Describes the recovered replica of a partition, which Bucket `bucket` holds on `node`.
+    pub fn logged_replica(&self, id: PartitionId, bucket: usize, node: NodeId) -> LoggedReplica {
         let mut others = self.placement.replicas(id).to_vec();
         others.retain(|other| *other != node);
-        Kept {
+        LoggedReplica {
             id,
             bucket,
             generation: self.directory.replica_of(id),
-            suspects: self.directory.suspects().contains(&id) && !others.is_empty(),
+            may_have_lost_writes: self.directory.unverified().contains(&id) && !others.is_empty(),
             others,
         }
     }
 
-    /// Says what was found, once all partitions are made of it.
-    pub fn tell(&self) {
-        let suspects = self.directory.suspects().len();
+    /// Logs a summary of the recovery. Call this after all partitions have been rebuilt.
+    pub fn log_summary(&self) {
+        let suspects = self.directory.unverified().len();
         if suspects > 0 {
             log::warn!(
                 target: "log",
@@ -424,7 +436,7 @@ impl Found {
             );
         }
         let torn = self.torn.as_ref().map(|torn| format!(", {torn}")).unwrap_or_default();
-        let Found { items, records, partitions, .. } = self;
+        let RecoveredState { items, records, partitions, .. } = self;
         if *items > 0 || *records > 0 || self.torn.is_some() {
             let seconds = self.begun.elapsed().as_secs_f64();
             log::info!(
@@ -436,29 +448,29 @@ impl Found {
     }
 }
 
-/// A partition whose replica begins with nothing, in this generation.
+/// Creates a partition with an empty replica of the given generation.
 ///
 /// # Errors
-/// When it cannot be begun, which no configuration leads to.
-pub fn newborn(
+/// When the raft group cannot be created, which no valid configuration causes.
+pub fn empty_partition(
     config: &Config,
     placement: &Placement,
     id: PartitionId,
     node: NodeId,
     generation: u32,
-    life: Incarnation,
+    incarnation: Incarnation,
     hasher: KeyHasher,
 ) -> Result<Partition<Redis>> {
     if !placement.is_replicated(id) && !config.class_of(id).is_eventual() {
         log::error!(target: "log", "partition {id} had its only copy on the disk that was lost");
     }
-    let setup = setup(config, placement, id, node, generation, life, hasher);
+    let setup = setup(config, placement, id, node, generation, incarnation, hasher);
     let group = Group::new(&setup, RecoveredGroup::default(), 0)
         .map_err(|why| Error::Config(format!("partition {id} cannot be begun: {why}")))?;
-    Ok(Partition::replicated(id, node, life, Replica::new(id, hasher), group))
+    Ok(Partition::replicated(id, node, incarnation, Replica::new(id, hasher), group))
 }
 
-/// The partitions in which the node acknowledges what it has not synced.
+/// Returns the partitions in which the node acknowledges writes before syncing them.
 fn relaxed<'a>(
     config: &'a Config,
     placement: &'a Placement,
@@ -468,7 +480,8 @@ fn relaxed<'a>(
     placement.held_by(node).filter(is_relaxed)
 }
 
-/// Those of them in which other nodes rely on it.
+/// Returns the replicated partitions in which the node acknowledges writes before syncing them.
+/// Other nodes rely on these acknowledgements.
 fn unsynced<'a>(
     config: &'a Config,
     placement: &'a Placement,
@@ -477,41 +490,46 @@ fn unsynced<'a>(
     relaxed(config, placement, node).filter(|id| placement.is_replicated(*id))
 }
 
-/// What a partition's replica on a node is born with, in this generation.
+/// Returns the raft setup of a partition's replica on `node`, in the given generation.
 pub fn setup(
     config: &Config,
     placement: &Placement,
     id: PartitionId,
     node: NodeId,
     generation: u32,
-    life: Incarnation,
+    incarnation: Incarnation,
     hasher: KeyHasher,
-) -> Setup {
+) -> GroupConfig {
     let replicas = placement.replicas(id);
-    // A sole replica has promised nothing that another node relies on, unless others have heard of the writes
-    // that it took as a copy of an eventual table.
+    // A sole replica needs no new generation, because no other node relies on its state. The
+    // exception is a replica of an eventual table, whose writes other replicas have received.
     let is_copy = config.class_of(id).is_eventual();
     let generation = if replicas.len() == 1 && !is_copy { 1 } else { generation };
     let first = if is_copy { generation } else { 1 };
     let voters = replicas.iter().map(|node| ReplicaId::new(*node, first)).collect();
-    let seed = [life.0, u64::from(node.0), u64::from(id.0)].map(u64::to_le_bytes).concat();
-    let mut setup = Setup::new(ReplicaId::new(node, generation), voters, hasher.hash(&seed));
+    let seed = [incarnation.0, u64::from(node.0), u64::from(id.0)].map(u64::to_le_bytes).concat();
+    let mut setup = GroupConfig::new(ReplicaId::new(node, generation), voters, hasher.hash(&seed));
     let timing = config.replication;
     setup.tick_ms = (timing.heartbeat.as_millis() as u64 / HEARTBEAT_TICKS as u64).max(1);
     setup.heartbeat_ticks = HEARTBEAT_TICKS;
     setup.election_ticks =
         (timing.election_timeout.as_millis() as u64).div_ceil(setup.tick_ms) as usize;
-    setup.retain_bytes = share(config, placement, node, timing.retain);
+    setup.retain_bytes = per_partition_limit(config, placement, node, timing.retain);
     setup
 }
 
-/// A partition's part of what is allowed to a node.
-pub fn share(config: &Config, placement: &Placement, node: NodeId, bytes: u64) -> u64 {
+/// Divides a node-wide byte limit evenly among the node's logged partitions.
+pub fn per_partition_limit(
+    config: &Config,
+    placement: &Placement,
+    node: NodeId,
+    bytes: u64,
+) -> u64 {
     let kept = placement.held_by(node).filter(|id| is_logged(config.class_of(*id).durability));
     bytes / (kept.count() as u64).max(1)
 }
 
-/// Whether partitions of a class are kept in a log at all.
+/// Returns whether partitions with this durability have a log.
 pub fn is_logged(durability: Durability) -> bool {
     durability != Durability::None
 }

@@ -1,11 +1,12 @@
-//! The Runners: a fixed pool of threads for scripts that take longer than a turn.
+//! The Runners: a fixed pool of threads for scripts that exceed a worker thread's time slice.
 //!
-//! Such a script holds the locks of its keys and nothing else. The node serves all other keys meanwhile, and
-//! hears `SCRIPT KILL`.
+//! Such a script holds only the locks of its keys. The node keeps serving all other keys, and can
+//! process `SCRIPT KILL`.
 //!
-//! A Runner runs one script at a time. Calls wait for a free Runner in the order of their arrival, and each
-//! connection has at most one waiting call. One Runner is reserved for the first second of each call, so a
-//! script that needs less than a second completes even if runaway scripts occupy all other Runners.
+//! A Runner runs one script at a time. Calls wait for a free Runner in the order of their arrival,
+//! and each connection has at most one waiting call. One Runner is reserved for the first second of
+//! each call, so a script that needs less than a second completes even if runaway scripts occupy
+//! all other Runners.
 
 use actix::{Actor, Addr, Handler, Message, SyncArbiter, SyncContext};
 use futures::future::select_all;
@@ -15,11 +16,11 @@ use quorate_commands::latency::SlowArgs;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::Spec;
 use quorate_scripting::call::{CallKind, ScriptCall};
-use quorate_scripting::job::{Job, JobNeeds};
-use quorate_scripting::{Evaluator, Surroundings};
+use quorate_scripting::job::{Job, JobStep};
+use quorate_scripting::{Evaluator, RunContext};
 use quorate_store::collection::Thresholds;
-use quorate_txn::coordinator::Showing;
-use quorate_txn::protocol::Share;
+use quorate_txn::coordinator::LockedRead;
+use quorate_txn::protocol::TxnPart;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,11 +30,13 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
-/// For how long a run goes on that only guesses, or else as long again as it took to get there: so the
-/// runs of a script that needs many keys double in length, and are few.
-const GUESS: Duration = Duration::from_millis(50);
+/// How long a speculative run continues to discover keys, or the time that it has already run if
+/// that is longer. The runs of a script that needs many keys therefore double in length, which
+/// keeps their number small.
+const SPECULATION_TIME: Duration = Duration::from_millis(50);
 
-/// The Runners that accept a script of any length. Each script may use `limits.script_memory`.
+/// The number of Runners that accept a script of any length. Each script may use
+/// `limits.script_memory`.
 const GENERAL_RUNNERS: usize = 4;
 
 /// How long a call may run on the reserved Runner. A longer call starts again on a general one.
@@ -73,39 +76,39 @@ pub struct Reservation {
 #[rtype(result = "()")]
 struct ReservedRun(RunLong, OwnedSemaphorePermit);
 
-/// A script that runs.
+/// A running script.
 #[derive(Debug)]
 pub struct Running {
-    /// The name of the function, if it is one.
+    /// The function's name, or `None` for a plain script.
     pub function: Option<Vec<u8>>,
-    /// The number of its keys, its keys and its arguments, cut as the slow log has them.
-    pub words: SlowArgs,
-    /// Since when.
+    /// The key count, keys and arguments, truncated as in the slow log.
+    pub args: SlowArgs,
+    /// The start time.
     pub since: Instant,
-    /// Set to have it stopped.
+    /// Set to stop the script.
     pub is_killed: AtomicBool,
 }
 
-/// Run the next call of a job.
+/// A request to run the next call of a job.
 pub struct RunLong {
     /// The job.
     pub job: Box<Job>,
-    /// The time that the call has left.
+    /// The call's remaining time limit.
     pub left: Duration,
-    /// Up to where collections are small.
+    /// The size limits of the compact collection encodings.
     pub thresholds: Thresholds,
-    /// Where news of it go. The run is given up once this is closed.
-    pub news: mpsc::UnboundedSender<RunnerNews>,
+    /// The channel for the run's events. Closing it cancels the run.
+    pub events: mpsc::UnboundedSender<RunnerEvent>,
 }
 
-/// What the Runner tells of a call.
-pub enum RunnerNews {
-    /// It waits for the reply to a command about the node; in RESP3 if that is said.
-    Asks(&'static Spec, ArgvBuf, bool, SyncSender<Vec<u8>>),
-    /// It waits for these keys to be locked and shown.
-    Lacks(BTreeMap<PartitionId, Share>, SyncSender<Vec<Showing>>),
-    /// It has ended, or has had its time.
-    Ended(Box<Job>, JobNeeds),
+/// An event that a Runner sends during a call.
+pub enum RunnerEvent {
+    /// The script waits for the reply to a command about the node. The flag selects RESP3.
+    NodeCommand(&'static Spec, ArgvBuf, bool, SyncSender<Vec<u8>>),
+    /// The script waits for these keys to be locked and read.
+    NeedsKeys(BTreeMap<PartitionId, TxnPart>, SyncSender<Vec<LockedRead>>),
+    /// The run has finished or has used up its time.
+    Ended(Box<Job>, JobStep),
 }
 
 impl RunnerPool {
@@ -134,7 +137,7 @@ impl RunnerPool {
         select_all(waits).await.0
     }
 
-    /// Returns the scripts that run now, or the functions.
+    /// Returns the running functions if `function` is set, and otherwise the running scripts.
     pub fn running(&self, function: bool) -> impl Iterator<Item = Arc<Running>> {
         let running = self.0.iter().filter_map(|link| link.running.borrow().clone());
         running.filter(move |running| running.function.is_some() == function)
@@ -163,70 +166,81 @@ impl Handler<ReservedRun> for Runner {
     type Result = ();
 
     fn handle(&mut self, ReservedRun(run, _permit): ReservedRun, _: &mut SyncContext<Self>) {
-        let RunLong { mut job, left, thresholds, news } = run;
+        let RunLong { mut job, left, thresholds, events } = run;
         let Some(op) = job.next_call() else { return };
         let Some(call) = ScriptCall::read(&op) else { return };
         let keys = call.keys.to_string();
-        let words: Vec<&[u8]> =
-            [keys.as_bytes()].into_iter().chain(ScriptCall::words(&op).iter()).collect();
+        let args: Vec<&[u8]> =
+            [keys.as_bytes()].into_iter().chain(ScriptCall::arguments(&op).iter()).collect();
         let running = Arc::new(Running {
             function: (call.kind == CallKind::Function).then(|| ScriptCall::function(&op).to_vec()),
-            words: SlowArgs::new(words.into_iter()),
+            args: SlowArgs::new(args.into_iter()),
             since: Instant::now(),
             is_killed: AtomicBool::new(false),
         });
         self.running.send_replace(Some(running.clone()));
         self.evaluator.set_thresholds(thresholds);
-        let place = job.place();
+        let place = job.next_index();
         let waited = Cell::new(Duration::ZERO);
-        let mut around =
-            Apart { running: &running, waited: &waited, until: running.since + left, news: &news };
-        let mut fetch = |shares| {
-            let ((tell, told), since) = (sync_channel(1), Instant::now());
-            news.send(RunnerNews::Lacks(shares, tell)).ok()?;
-            told.recv().ok().inspect(|_| waited.set(waited.get() + since.elapsed()))
+        let mut context = RunnerContext {
+            running: &running,
+            waited: &waited,
+            until: running.since + left,
+            events: &events,
         };
-        let mut needs = job.run(&mut self.evaluator, &mut around, Some(&mut fetch));
+        let mut fetch = |shares| {
+            let ((sender, response), since) = (sync_channel(1), Instant::now());
+            events.send(RunnerEvent::NeedsKeys(shares, sender)).ok()?;
+            response.recv().ok().inspect(|_| waited.set(waited.get() + since.elapsed()))
+        };
+        let mut needs = job.run(&mut self.evaluator, &mut context, Some(&mut fetch));
         self.running.send_replace(None);
-        if running.is_killed.load(Ordering::Relaxed) && job.place() == place {
+        if running.is_killed.load(Ordering::Relaxed) && job.next_index() == place {
             job.stop("ERR Script killed by user with SCRIPT KILL... It had no effect.".into());
-            if matches!(needs, JobNeeds::Time) {
-                needs = JobNeeds::Turn;
+            if matches!(needs, JobStep::MoreTime) {
+                needs = JobStep::Yield;
             }
         }
         // The transaction may have lost its locks meanwhile.
-        let _ = news.send(RunnerNews::Ended(job, needs));
+        let _ = events.send(RunnerEvent::Ended(job, needs));
     }
 }
 
-/// The surroundings of a run on this thread.
-struct Apart<'a> {
+/// The context of a script that runs on a Runner.
+struct RunnerContext<'a> {
     running: &'a Running,
-    /// For keys.
+    /// The time spent waiting for keys.
     waited: &'a Cell<Duration>,
     until: Instant,
-    news: &'a mpsc::UnboundedSender<RunnerNews>,
+    events: &'a mpsc::UnboundedSender<RunnerEvent>,
 }
 
-impl Surroundings for Apart<'_> {
+impl RunContext for RunnerContext<'_> {
     fn is_late(&mut self, is_guessing: bool) -> bool {
         let now = Instant::now();
         if is_guessing {
-            self.until = self.until.min(now + GUESS.max(now - self.running.since));
+            self.until = self.until.min(now + SPECULATION_TIME.max(now - self.running.since));
         }
-        now >= self.until || self.running.is_killed.load(Ordering::Relaxed) || self.news.is_closed()
+        now >= self.until
+            || self.running.is_killed.load(Ordering::Relaxed)
+            || self.events.is_closed()
     }
 
     fn elapsed(&self) -> Duration {
         self.running.since.elapsed().saturating_sub(self.waited.get())
     }
 
-    fn answer(&mut self, spec: &'static Spec, argv: Argv<'_>, reply: &mut Reply<'_>) {
-        let (tell, told) = sync_channel(1);
-        let _ = self.news.send(RunnerNews::Asks(spec, argv.from(0).collect(), reply.resp3(), tell));
-        // This thread has nothing else to do.
-        match told.recv() {
-            Ok(told) => reply.raw(&told),
+    fn execute_node_command(&mut self, spec: &'static Spec, argv: Argv<'_>, reply: &mut Reply<'_>) {
+        let (sender, response) = sync_channel(1);
+        let _ = self.events.send(RunnerEvent::NodeCommand(
+            spec,
+            argv.from(0).collect(),
+            reply.resp3(),
+            sender,
+        ));
+        // Blocking is fine: this thread has no other work.
+        match response.recv() {
+            Ok(response) => reply.raw(&response),
             Err(_) => reply.error("ERR the run was given up"),
         }
     }

@@ -1,62 +1,64 @@
-//! A Session: one client's connection, as a task on a Bucket's arbiter.
+//! A Session: the task that serves one client connection, on a Bucket's thread.
 //!
-//! All that one read brought is parsed where it lies, grouped by who serves it, and sent as one
-//! message to each; their replies leave in one write, in the order of the requests. Transactions among
-//! them are under way together, and with the operations beside them, as far as they have no keys in
-//! common ([`flight`]). Commands about more than keys wait for the replies of those before them and
-//! hold back those after them. So a connection's commands take effect in the order it sent them.
+//! The requests from one read are parsed in place, grouped by destination, and sent as one batch to
+//! each. The replies are written together, in request order. Transactions run concurrently with
+//! each other and with plain operations, unless they share keys ([`pipeline`]). A command that
+//! involves more than keys is a barrier: it waits for earlier replies and delays later commands. A
+//! connection's commands therefore take effect in the order sent.
 
 mod acl;
-mod ask;
 mod blocked;
 mod catalog;
-mod convoy;
-mod flight;
+mod fan_out;
 mod guard;
 mod http;
-mod messages;
 mod node_query;
 mod outcome;
+mod pipeline;
+mod pubsub;
 mod redirect;
+mod script_batch;
 mod scripts;
 mod transaction;
 
 pub use self::http::{admit, run};
 
-use self::flight::{Away, Begun, Finish, HELD_BYTES_MAX, Sink, Spread, TRANSACTIONS_MAX};
-use self::guard::{Barred, Guard};
-use self::messages::{forget_topics, publish};
+use self::guard::{Denied, Guard};
 use self::node_query::killed;
+use self::pipeline::{
+    BatchState, Finish, HELD_BYTES_MAX, PendingTxn, RunningTxn, Sink, TRANSACTIONS_MAX,
+};
+use self::pubsub::{forget_topics, publish};
 use self::scripts::{Calls, is_call};
 use self::transaction::{control_transaction, enqueue, forget_watched, waits_for_exec};
-use crate::actors::local::{Entry, Local, Outlet};
+use crate::actors::worker::{ClientEntry, OutputBuffer, WorkerState};
 use crate::net::listen::{SocketAddr, TcpStream};
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_batch::Batch;
-use quorate_batch::flight::Flight;
-use quorate_batch::machine::{Machine, Scope};
-use quorate_cluster::barrier::Standing;
+use quorate_batch::in_flight::InFlight;
+use quorate_batch::machine::{Scope, StateMachine};
+use quorate_cluster::barrier::Readiness;
 use quorate_commands::Redis;
-use quorate_commands::acl::{AclCommand, public_words};
+use quorate_commands::acl::{AclCommand, public_arg_count};
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::blocked::BlockedCall;
-use quorate_commands::client::{Client, Then};
+use quorate_commands::client::{Client, SessionAction};
 use quorate_commands::latency::{SlowArgs, Spelling};
 use quorate_commands::node_query::NodeQuery;
-use quorate_commands::plan::{self, PieceLayout, Placing, Plan};
-use quorate_commands::pubsub::{self, PubSubCall};
+use quorate_commands::plan::{self, Plan, ReplyLayout, RoutingContext};
+use quorate_commands::pubsub::{PubSubCall, is_allowed_while_subscribed};
 use quorate_commands::reply::Reply;
-use quorate_commands::scan::Walk;
+use quorate_commands::scan::ClusterScan;
 use quorate_commands::scripts::ScriptCommand;
 use quorate_commands::spec::{
     self, ADMIN, BLOCKING, LOADING, NO_AUTH, Run, STREAM_BLOCKS, Spec, WRITE,
 };
 use quorate_commands::tracking::{visit_keys_read, writes_one_key};
-use quorate_commands::transaction::{Queue, Script, Watching};
+use quorate_commands::transaction::{ExecReplyPlan, Queue, WatchedKeys};
 use quorate_config::Encryption;
-use quorate_resp::{Limits, Requests};
+use quorate_resp::{Limits, RequestParser};
 use quorate_transport::stream::{Reader, Stream};
-use quorate_txn::protocol::Work;
+use quorate_txn::protocol::TxnRequest;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
@@ -68,43 +70,43 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::io::poll_read_buf;
 
-/// Bytes of requests that are gathered before they are served.
+/// The bytes of requests at which gathering stops and they are executed.
 const GATHER_BYTES_MAX: usize = 4 << 20;
 
-/// Room for what a read brings, at first and at least.
+/// The initial size of the read buffer, in bytes.
 const READ_BYTES: usize = 16 << 10;
 
-/// The same for a client that subscribes.
-const QUIET_READ_BYTES: usize = 256;
+/// The size of the read buffer of a subscriber, in bytes.
+const SUBSCRIBER_READ_BYTES: usize = 256;
 
-/// Replies that a client has not taken: with more of them its next commands wait, unless it takes
-/// none while it has more to say.
+/// The unsent reply bytes above which a client's next commands wait. The exception is a client that
+/// keeps sending requests without reading, which would otherwise deadlock.
 const UNSENT_BYTES: usize = 8 << 20;
 
-/// A client that has taken none of its replies for so long is not reading.
+/// A client that has read nothing for this long counts as not reading.
 const STALL: Duration = Duration::from_millis(50);
 
-/// How long a client whose replies have reached `limits.output_buffer` may take to read some.
-const READ_SOME: Duration = Duration::from_secs(5);
+/// How long a client may take to make space after its replies have reached `limits.output_buffer`.
+const OUTPUT_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves a client until it leaves.
-pub async fn serve(stream: TcpStream, encryption: Encryption, id: u64, local: Rc<Local>) {
+/// Serves a client until it disconnects.
+pub async fn serve(stream: TcpStream, encryption: Encryption, id: u64, local: Rc<WorkerState>) {
     local.counters.borrow_mut().connections_opened += 1;
     let address = |address: io::Result<SocketAddr>| {
         address.map(|address| address.to_string()).unwrap_or_default()
     };
     let now = local.setup.steady();
     let client = Client::new(id, address(stream.peer_addr()), address(stream.local_addr()), now);
-    let place = local.enter(&client);
+    let place = local.register(&client);
     let received =
         Box::pin(guard::receive(stream, encryption, &client, &place.entry, &local)).await;
     let Some((stream, half)) = received.map(Stream::split) else { return };
     let client = Client { is_encrypted: stream.is_encrypted(), ..client };
-    let outlet = Rc::new(Outlet::new(half, place.entry.clone(), local.clone()));
-    *place.entry.outlet.borrow_mut() = Rc::downgrade(&outlet);
+    let output = Rc::new(OutputBuffer::new(half, place.entry.clone(), local.clone()));
+    *place.entry.output.borrow_mut() = Rc::downgrade(&output);
     let mut session =
-        Session::new(stream, outlet.clone(), client, local.clone(), place.entry.clone());
-    if let Err(error) = outlet.alongside(session.run()).await {
+        Session::new(stream, output.clone(), client, local.clone(), place.entry.clone());
+    if let Err(error) = output.flush_during(session.run()).await {
         log::debug!(target: "session", "client {id}: {error}");
     }
     forget_watched(&mut session.state, &session.local);
@@ -113,164 +115,166 @@ pub async fn serve(stream: TcpStream, encryption: Encryption, id: u64, local: Rc
 
 struct Session {
     stream: Reader,
-    outlet: Rc<Outlet>,
-    /// How many bytes of what was kept for it the client had taken when it was last seen to take
-    /// none.
+    output: Rc<OutputBuffer>,
+    /// The output buffer's count of written bytes when the client was last found not to be reading.
     stalled: Option<u64>,
     state: State,
-    local: Rc<Local>,
-    /// What others see of it.
-    entry: Rc<Entry>,
-    /// What the node's clients ask, for one that monitors them.
+    local: Rc<WorkerState>,
+    /// The client's entry in the thread's registry.
+    entry: Rc<ClientEntry>,
+    /// The feed of commands, if the client is a monitor.
     feed: Option<mpsc::Receiver<Arc<[u8]>>>,
-    /// A command that waits for a pause to end.
+    /// A parsed command that was deferred, for example by a pause.
     held: ArgvBuf,
-    /// The command that waits for all before it, for the slow log.
-    said: SlowArgs,
+    /// The arguments of the current barrier command, for the slow log.
+    slowlog_args: SlowArgs,
     /// The name of the first gathered command as the client spelled it, for the slow log.
     spelling: Spelling,
-    /// Whether its client does not want its reply.
+    /// Whether the current reply is suppressed by `CLIENT REPLY`.
     mute: bool,
-    /// Which of the arbiter's settings it knows.
+    /// The version of the thread's settings from which `limits` was derived.
     settings: u64,
     limits: Limits,
     input: Vec<u8>,
-    requests: Requests,
+    requests: RequestParser,
     gathered: Gathered,
-    /// The batch that is away of each destination.
-    away: Vec<Away>,
-    /// Transactions that are under way.
-    begun: Vec<Begun>,
+    /// The state of the in-flight batch for each destination.
+    in_flight: Vec<BatchState>,
+    /// The transactions in progress.
+    transactions: Vec<RunningTxn>,
     out: Vec<u8>,
-    /// Walks so far: no two throw the same dice.
-    walks: u64,
+    /// The number of cluster scans so far, which gives each a different random seed.
+    scans: u64,
 }
 
-/// What a connection is in the midst of.
+/// The protocol state of a connection.
 struct State {
     client: Client,
-    /// Whether the client may have changed in more than what every request changes.
-    redraw: bool,
-    /// Commands since `MULTI`.
+    /// Whether the `CLIENT LIST` entry needs a full update, beyond the fields that every request
+    /// changes.
+    info_changed: bool,
+    /// The commands queued since `MULTI`.
     queue: Option<Queue>,
-    watching: Watching,
-    /// What it may do.
+    watching: WatchedKeys,
+    /// The client's permissions.
     guard: Guard,
-    /// Its login and its topics.
-    entry: Rc<Entry>,
-    /// What it is about to read, if it keeps copies of keys.
+    /// The client's registry entry, with its login and subscriptions.
+    entry: Rc<ClientEntry>,
+    /// The keys that the gathered requests access, if tracking is enabled.
     reads: Reads,
-    outlet: Rc<Outlet>,
-    /// The arbiter was seen not to have stood still, since it was last read from the client.
+    output: Rc<OutputBuffer>,
+    /// Whether the stall check has passed for the requests being gathered.
     is_awake: bool,
     /// The held request calls only `no-writes` scripts, so a pause of writes does not apply to it.
     passes_pause: bool,
 }
 
-/// What a client that keeps copies of keys reads.
+/// The keys that a tracking client is about to access.
 #[derive(Default)]
 struct Reads {
-    /// Whether it reads anything.
+    /// Whether the client accesses any key.
     any: bool,
-    /// Keys whose changes it wants to hear of for that.
+    /// The keys to track.
     keys: ArgvBuf,
-    /// Keys that it writes, if it does not want to hear of that; and whether it does so now.
+    /// The keys that a `NOLOOP` client is about to write. `writing` is set while these writes are
+    /// in flight.
     writes: ArgvBuf,
     writing: bool,
 }
 
-/// Requests that are served together.
+/// Requests that are executed together.
 struct Gathered {
-    flight: Flight,
-    /// The transactions among them, until they are begun.
-    spreads: Vec<Option<Spread>>,
-    /// Calls of scripts, behind all others.
+    flight: InFlight,
+    /// The gathered transactions. Each is taken out when it starts.
+    transactions: Vec<Option<PendingTxn>>,
+    /// The script calls, which run after all other gathered requests.
     calls: Option<Box<Calls>>,
 }
 
-/// What comes after the requests gathered.
+/// The action that follows the execution of the gathered requests.
 enum Next {
-    /// Serve them and go on with what is left of the input.
+    /// Continue with the rest of the input buffer.
     Flush,
-    /// The input holds no further request.
+    /// Read from the socket, because the buffer has no complete request.
     Read,
-    /// A transaction on whole partitions: it waits for them.
-    Spread(Work, PieceLayout),
-    /// The same, without locks: each partition at its own moment.
-    Each(Vec<(PartitionId, Batch)>, PieceLayout),
-    /// `WATCH`, of keys that are not watched yet, and how their versions are asked for.
+    /// A transaction that locks whole partitions.
+    MultiPartition(TxnRequest, ReplyLayout),
+    /// A command that runs on each partition independently, without locks.
+    FanOut(Vec<(PartitionId, Batch)>, ReplyLayout),
+    /// `WATCH`, with the keys not yet watched and the plan for reading their versions.
     Watch(ArgvBuf, Plan),
-    /// `EXEC`, of a queue and what it watches, or one that changes the connection.
-    Exec(Work, Script),
-    /// `EXEC` of a queue that calls scripts.
+    /// `EXEC` of a transaction that cannot be pipelined, for example because it watches keys or
+    /// changes the connection.
+    Exec(TxnRequest, ExecReplyPlan),
+    /// `EXEC` of a transaction that calls scripts.
     ScriptedExec(Queue),
-    /// A command about scripts or functions.
+    /// A `SCRIPT` or `FUNCTION` command.
     Catalog(ScriptCommand, ArgvBuf),
-    /// A command that needs the users.
+    /// An `AUTH`, `HELLO` or `ACL` command.
     Acl(AclCommand, ArgvBuf),
-    /// A command that is held until the users are confirmed.
+    /// A command that is deferred until the users are confirmed.
     Unconfirmed,
-    /// A step after the other.
-    Walk(Walk),
-    /// A command that waits until there is something for it, and for how many milliseconds.
+    /// A command that visits partitions one after another, such as `KEYS`.
+    Scan(ClusterScan),
+    /// A blocking command and its timeout in ms.
     Block(BlockedCall, u64),
     /// A command about the whole node.
     NodeQuery(NodeQuery),
-    /// A command about messages.
-    Messages(PubSubCall, ArgvBuf),
-    /// A command that is held until a pause is over.
-    Held,
-    /// `RESET`, held until the client subscribes to nothing.
-    Leave,
-    /// What follows them is no request: this is told, and the connection ends.
+    /// A pub/sub command.
+    PubSub(PubSubCall, ArgvBuf),
+    /// A command that is deferred until a pause ends.
+    Paused,
+    /// `RESET`, deferred until the client's subscriptions have been removed.
+    Unsubscribe,
+    /// A protocol error, which is sent to the client before the connection closes.
     Malformed(Vec<u8>),
-    /// The connection ends with them.
+    /// Close the connection.
     Close,
 }
 
 impl Session {
     fn new(
         stream: Reader,
-        outlet: Rc<Outlet>,
+        output: Rc<OutputBuffer>,
         client: Client,
-        local: Rc<Local>,
-        entry: Rc<Entry>,
+        local: Rc<WorkerState>,
+        entry: Rc<ClientEntry>,
     ) -> Session {
         let limits = node_query::limits(&local);
-        let destinations = local.book.destinations();
-        let flight = Flight::new(destinations, HELD_BYTES_MAX);
+        let destinations = local.router.destinations();
+        let flight = InFlight::new(destinations, HELD_BYTES_MAX);
         Session {
             stream,
-            outlet: outlet.clone(),
+            output: output.clone(),
             stalled: None,
             state: State {
                 client,
-                redraw: false,
+                info_changed: false,
                 queue: None,
-                watching: Watching::default(),
+                watching: WatchedKeys::default(),
                 guard: Guard::default(),
                 entry: entry.clone(),
                 reads: Reads::default(),
                 is_awake: false,
                 passes_pause: false,
-                outlet,
+                output,
             },
             local,
             entry,
             feed: None,
             held: ArgvBuf::default(),
-            said: SlowArgs::default(),
+            slowlog_args: SlowArgs::default(),
             spelling: Spelling::default(),
             mute: false,
             settings: 0,
             limits,
             input: Vec::with_capacity(READ_BYTES),
-            requests: Requests::new(),
-            gathered: Gathered { flight, spreads: Vec::new(), calls: None },
-            away: (0..destinations).map(|_| Away::Here).collect(),
-            begun: Vec::new(),
+            requests: RequestParser::new(),
+            gathered: Gathered { flight, transactions: Vec::new(), calls: None },
+            in_flight: (0..destinations).map(|_| BatchState::Here).collect(),
+            transactions: Vec::new(),
             out: Vec::new(),
-            walks: 0,
+            scans: 0,
         }
     }
 
@@ -278,7 +282,7 @@ impl Session {
         while self.fill().await? {
             self.state.guard.has_waited = false;
             loop {
-                if !self.knows_login() {
+                if !self.is_login_current() {
                     Box::pin(self.review_login()).await?;
                 }
                 if self.entry.signal.is_killed() {
@@ -287,10 +291,10 @@ impl Session {
                 let next = self.gather();
                 let reads = self.state.reads.any;
                 if reads {
-                    // Apart: other connections need no room for it.
+                    // Boxed, to keep the future small for connections that do not use tracking.
                     Box::pin(self.begin_reads()).await?;
                 }
-                self.fly(Sink::Client).await?;
+                self.execute_gathered(Sink::Client).await?;
                 if self.gathered.calls() > 0 {
                     Box::pin(self.call_scripts()).await?;
                 }
@@ -300,13 +304,16 @@ impl Session {
                 if reads
                     && !matches!(
                         next,
-                        Next::Exec(..) | Next::ScriptedExec(_) | Next::Spread(..) | Next::Each(..)
+                        Next::Exec(..)
+                            | Next::ScriptedExec(_)
+                            | Next::MultiPartition(..)
+                            | Next::FanOut(..)
                     )
                 {
                     self.end_reads();
                 }
-                if self.local.is_crowded() {
-                    self.wait_for_arrival().await?;
+                if self.local.is_backlogged() {
+                    self.wait_for_window().await?;
                 }
                 match next {
                     Next::Flush => continue,
@@ -314,23 +321,24 @@ impl Session {
                     _ => {}
                 }
                 let begun = Instant::now();
-                // What is rare is put apart: connections that do not ask for it need no room for it.
+                // Rare commands are boxed, to keep the future of every connection small.
                 match next {
                     Next::Flush | Next::Read => {}
-                    Next::Spread(work, layout) => {
-                        Box::pin(self.spread(work, layout)).await?;
+                    Next::MultiPartition(work, layout) => {
+                        Box::pin(self.run_multi_partition(work, layout)).await?;
                         self.note_last(begun);
                     }
-                    Next::Each(batches, layout) => {
-                        Box::pin(self.each(batches, layout)).await?;
+                    Next::FanOut(batches, layout) => {
+                        Box::pin(self.fan_out(batches, layout)).await?;
                         self.note_last(begun);
                     }
                     Next::NodeQuery(query) => {
                         Box::pin(self.answer_query(query)).await?;
                         self.note_last(begun);
                     }
-                    Next::Messages(call, argv_buf) => {
-                        // What a client subscribes to is no reply: it hears of it all the same.
+                    Next::PubSub(call, argv_buf) => {
+                        // Subscription confirmations are pushes, so `CLIENT REPLY` does not
+                        // suppress them.
                         self.mute &= !call.is_pushed();
                         let mut out = std::mem::take(&mut self.out);
                         Box::pin(self.serve_call(call, argv_buf.argv(), &mut out)).await?;
@@ -368,13 +376,13 @@ impl Session {
                         self.state.guard.has_waited =
                             !Box::pin(self.local.await_confirmed_users()).await;
                     }
-                    Next::Walk(walk) => {
-                        Box::pin(self.walk(walk)).await?;
+                    Next::Scan(walk) => {
+                        Box::pin(self.scan(walk)).await?;
                         self.note_last(begun);
                     }
                     Next::Block(call, ms) => Box::pin(self.block(call, ms)).await?,
-                    Next::Held => Box::pin(self.wait_for_pause()).await?,
-                    Next::Leave => Box::pin(self.leave_topics()).await,
+                    Next::Paused => Box::pin(self.wait_for_pause()).await?,
+                    Next::Unsubscribe => Box::pin(self.leave_topics()).await,
                     Next::Malformed(error) => {
                         Reply::new(&mut self.out, false).error_bytes(&error);
                         self.write_out().await?;
@@ -390,24 +398,25 @@ impl Session {
         self.finish().await
     }
 
-    /// Reads what the client sent. False when it has closed, or the Session is to end.
+    /// Reads from the socket. Returns false if the client has disconnected or the Session must
+    /// close.
     async fn fill(&mut self) -> io::Result<bool> {
-        self.show();
+        self.update_info();
         if self.feed.is_some() {
-            self.pass_on().await?;
+            self.stream_monitor_feed().await?;
         }
-        let lacking = self.requests.needs(self.input.len()) - self.input.len();
+        let lacking = self.requests.required_len(self.input.len()) - self.input.len();
         let mut least = READ_BYTES / 2;
         if self.state.client.topics.any() && self.input.is_empty() {
-            // It listens, and has little to say: there may be very many of its kind.
-            least = QUIET_READ_BYTES;
+            // Subscribers send little and can be very numerous, so use a small buffer.
+            least = SUBSCRIBER_READ_BYTES;
             if self.input.capacity() > least {
                 self.input = Vec::new();
             }
         }
         self.input.reserve(lacking.clamp(least, GATHER_BYTES_MAX));
         let Session { stream, input, entry, .. } = self;
-        entry.is_awaited.set(true);
+        entry.awaits_request.set(true);
         let read = poll_fn(|context| {
             if entry.signal.poll(context) {
                 return Poll::Ready(Ok(0));
@@ -415,20 +424,20 @@ impl Session {
             poll_read_buf(Pin::new(&mut *stream), context, input)
         })
         .await;
-        entry.is_awaited.set(false);
+        entry.awaits_request.set(false);
         let read = read?;
         self.local.counters.borrow_mut().bytes_in += read as u64;
         Ok(read > 0)
     }
 
-    /// Takes requests from the input, as many as can be served together.
+    /// Parses as many requests from the input as can be executed together.
     fn gather(&mut self) -> Next {
         let mut next = Next::Read;
         let (mut bytes, mut calls) = (0, 0);
         let pipeline = self.state.guard.pipeline(&self.local);
         self.state.is_awake = false;
-        // Once: operations on a key go to one and the same node.
-        self.local.look_up_routes();
+        // Refresh only once per round, so that all operations on a key go to the same node.
+        self.local.refresh_routes();
         let held = std::mem::take(&mut self.held);
         let mut held = Some(held.argv()).filter(|argv| !argv.is_empty());
         loop {
@@ -440,36 +449,36 @@ impl Session {
                 Ok(None) => break,
                 Err(error) => {
                     self.state.client.last = None;
-                    self.state.client.begin_answer();
-                    self.mute = self.state.client.holds_answer();
+                    self.state.client.begin_reply();
+                    self.mute = self.state.client.suppresses_reply();
                     next = Next::Malformed(error.reply_text());
                     break;
                 }
             };
             if calls > 0 && !is_call(argv, &self.state.guard) {
-                // A script may touch any key, so what follows it waits.
+                // A script may access any key, so the commands after it must wait.
                 self.held = argv.from(0).collect();
                 next = Next::Flush;
                 break;
             }
             if bytes == 0 {
-                self.spelling.note(argv.name());
+                self.spelling.record(argv.name());
             }
             bytes += argv.bytes();
-            self.state.client.begin_answer();
+            self.state.client.begin_reply();
             let request = request(argv, &mut self.state, &self.local, &mut self.gathered);
-            if let Some(waits @ (Next::Held | Next::Leave | Next::Unconfirmed)) = request {
+            if let Some(waits @ (Next::Paused | Next::Unsubscribe | Next::Unconfirmed)) = request {
                 self.held = argv.from(0).collect();
                 next = waits;
                 break;
             }
-            self.mute = self.state.client.holds_answer();
+            self.mute = self.state.client.suppresses_reply();
             if let Some(waits) = request {
                 if self.mute && matches!(waits, Next::Close) {
-                    // It is answered already.
+                    // Its reply has already been gathered.
                     self.gathered.flight.mute_last();
                 }
-                self.said = said(argv);
+                self.slowlog_args = slowlog_args(argv);
                 next = waits;
                 break;
             }
@@ -482,23 +491,23 @@ impl Session {
             }
             if flight.len() + calls >= pipeline
                 || bytes >= GATHER_BYTES_MAX
-                || flight.spreads() >= TRANSACTIONS_MAX
+                || flight.transactions() >= TRANSACTIONS_MAX
             {
                 next = Next::Flush;
                 break;
             }
         }
         self.state.passes_pause = false;
-        let done = self.requests.done();
+        let done = self.requests.consumed();
         self.input.drain(..done);
-        self.requests.dropped(done);
+        self.requests.discard(done);
         next
     }
 
     async fn write_out(&mut self) -> io::Result<()> {
         let out = std::mem::take(&mut self.out);
         self.local.note_reply(self.state.client.last, &out);
-        // What waits for the reply goes on without it, if the client wants none.
+        // Write even if the reply is suppressed, to release the push messages held behind it.
         self.write(if self.mute { &[] } else { &out }).await?;
         self.out = out;
         self.out.clear();
@@ -506,18 +515,19 @@ impl Session {
         Ok(())
     }
 
-    /// Notes how long the command that waited for all before it took.
+    /// Records the duration of the barrier command that has just finished.
     fn note_last(&mut self, begun: Instant) {
-        let said = std::mem::take(&mut self.said);
+        let slowlog_args = std::mem::take(&mut self.slowlog_args);
         if let Some(spec) = self.state.client.last {
-            self.note_said(spec, said, begun);
+            self.record_duration(spec, slowlog_args, begun);
         }
     }
 
-    /// Whether a reply of so many bytes may be written, beside those that are not taken yet.
-    fn admit(&self, bytes: usize) -> io::Result<()> {
+    /// Returns an error if a reply of `bytes` would take the unsent output over
+    /// `limits.output_buffer`.
+    fn check_output_limit(&self, bytes: usize) -> io::Result<()> {
         let max = self.local.setup.limits.output_buffer;
-        let bytes = bytes + self.outlet.unsent();
+        let bytes = bytes + self.output.unsent();
         if bytes > max {
             let (id, address) = (self.state.client.id, &self.state.client.address);
             log::warn!(
@@ -532,39 +542,39 @@ impl Session {
 
     async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let max = self.local.setup.limits.output_buffer;
-        if bytes.len() <= max && bytes.len() + self.outlet.unsent() > max {
-            // A reader that has paused goes on; only one that reads nothing is closed.
+        if bytes.len() <= max && bytes.len() + self.output.unsent() > max {
+            // Give a slow reader time to make space. Only a client that does not is closed.
             self.wait_for_room(max - bytes.len()).await?;
         }
-        self.admit(bytes.len())?;
+        self.check_output_limit(bytes.len())?;
         self.local.counters.borrow_mut().bytes_out += bytes.len() as u64;
-        self.outlet.send(bytes)?;
-        match self.outlet.unsent() > UNSENT_BYTES {
+        self.output.send(bytes)?;
+        match self.output.unsent() > UNSENT_BYTES {
             true => self.wait_for_reader().await,
             false => Ok(()),
         }
     }
 }
 
-/// Takes one request: onto its destination's batch, or answered here. Returns what has to wait
-/// until everything before it is answered.
+/// Processes one request: adds it to its destination's batch, or replies directly. Returns an
+/// action if the request must wait for all earlier replies.
 #[inline]
 fn request(
     argv: Argv<'_>,
     state: &mut State,
-    local: &Rc<Local>,
+    local: &Rc<WorkerState>,
     gathered: &mut Gathered,
 ) -> Option<Next> {
     let is_answered = gathered.flight.is_answered();
-    let mut reply = Reply::new(gathered.flight.own(), state.client.resp3);
+    let mut reply = Reply::new(gathered.flight.immediate(), state.client.resp3);
     let Some(spec) = quorate_commands::resolve(argv, &mut reply) else {
         if quorate_commands::is_http(argv) {
             local.warn_of_http(&state.client);
-            gathered.flight.retract_own();
+            gathered.flight.discard_immediate();
             return Some(Next::Close);
         }
         spec::lookup(argv.name()).into_iter().for_each(|spec| local.reject(spec));
-        state.queue.as_mut().into_iter().for_each(Queue::spoil);
+        state.queue.as_mut().into_iter().for_each(Queue::mark_aborted);
         if quorate_commands::is_exec(argv) {
             state.queue = None;
             forget_watched(state, local);
@@ -574,44 +584,44 @@ fn request(
     if !state.guard.surely_allows(spec, argv) {
         match guard::check(spec, argv, state, local, &mut reply) {
             Ok(()) => {}
-            Err(Barred::Answered) => return answered(local, None, gathered),
-            Err(Barred::Unconfirmed) => return Some(Next::Unconfirmed),
+            Err(Denied::Answered) => return answered(local, None, gathered),
+            Err(Denied::Unconfirmed) => return Some(Next::Unconfirmed),
         }
     }
-    if local.holds(spec, state.queue.as_ref()) && !std::mem::take(&mut state.passes_pause) {
-        return Some(Next::Held);
+    if local.is_paused(spec, state.queue.as_ref()) && !std::mem::take(&mut state.passes_pause) {
+        return Some(Next::Paused);
     }
     if spec.name == "reset" && state.client.topics.any() {
-        return Some(Next::Leave);
+        return Some(Next::Unsubscribe);
     }
     state.client.last = Some(spec);
-    if local.is_watched() {
+    if local.has_monitors() {
         if state.client.monitor && spec.data().is_some() {
-            // Redis takes those who monitor for replicas.
+            // Redis treats monitors as replicas.
             reply.error("ERR Replica can't interact with the keyspace");
             local.reject(spec);
-            state.queue.as_mut().into_iter().for_each(Queue::spoil);
+            state.queue.as_mut().into_iter().for_each(Queue::mark_aborted);
             return answered(local, None, gathered);
         }
         if spec.flags & (ADMIN | NO_AUTH) == 0 {
-            local.show(&state.client, argv);
+            local.feed_monitors(&state.client, argv);
         }
     }
-    if state.client.topics.any() && !state.client.resp3 && !pubsub::is_admitted(spec) {
+    if state.client.topics.any() && !state.client.resp3 && !is_allowed_while_subscribed(spec) {
         reply.error(&format!(
             "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are \
              allowed in this context",
             spec::full_name(spec)
         ));
         local.reject(spec);
-        state.queue.as_mut().into_iter().for_each(Queue::spoil);
+        state.queue.as_mut().into_iter().for_each(Queue::mark_aborted);
         return answered(local, None, gathered);
     }
     let loading = spec.flags & LOADING != 0 && spec.data().is_none();
     if !loading && !local.serves() {
-        reply.error(&waiting(local));
+        reply.error(&loading_error(local));
         local.reject(spec);
-        state.queue.as_mut().into_iter().for_each(Queue::spoil);
+        state.queue.as_mut().into_iter().for_each(Queue::mark_aborted);
         return answered(local, None, gathered);
     }
     local.count_call(spec);
@@ -625,12 +635,18 @@ fn request(
     if let Run::Control(control) = spec.run {
         let next = control_transaction(control, spec, argv, state, local, &mut reply);
         return match next {
-            Some(Next::Exec(work, script)) if flight::suits_exec(&work, &script) => {
-                state.redraw = true;
+            Some(Next::Exec(work, script)) if pipeline::can_pipeline_exec(&work, &script) => {
+                state.info_changed = true;
                 let resp3 = state.client.resp3;
-                let said = said(argv);
+                let said = slowlog_args(argv);
                 let finish = Finish::Exec(script);
-                gathered.spread(Spread { work, finish, spec, said, resp3 });
+                gathered.add_transaction(PendingTxn {
+                    work,
+                    finish,
+                    spec,
+                    slowlog_args: said,
+                    resp3,
+                });
                 None
             }
             Some(next) => Some(next),
@@ -670,53 +686,61 @@ fn request(
         Some(head) => head,
         None => match plan::plan(spec, argv, &place) {
             Plan::One(head) => head,
-            Plan::Spread { work, layout } => {
-                if let Some(refused) = node_query::refuse_spread(argv, local) {
+            Plan::MultiPartition { work, layout } => {
+                if let Some(refused) = node_query::check_transaction_size(argv, local) {
                     reply.error(&refused);
                     return answered(local, Some(spec), gathered);
                 }
                 if spec.scope() != Scope::Keys {
-                    return Some(Next::Spread(work, layout));
+                    return Some(Next::MultiPartition(work, layout));
                 }
-                let (finish, said) = (Finish::One(layout), said(argv));
+                let (finish, said) = (Finish::One(layout), slowlog_args(argv));
                 let resp3 = client.resp3;
-                gathered.spread(Spread { work, finish, spec, said, resp3 });
+                gathered.add_transaction(PendingTxn {
+                    work,
+                    finish,
+                    spec,
+                    slowlog_args: said,
+                    resp3,
+                });
                 return None;
             }
-            Plan::Each { batches, layout } => return Some(Next::Each(batches, layout)),
-            Plan::Walk(walk) => return Some(Next::Walk(walk)),
+            Plan::FanOut { batches, layout } => return Some(Next::FanOut(batches, layout)),
+            Plan::Scan(walk) => return Some(Next::Scan(walk)),
             Plan::Session(run) => {
                 local.counters.borrow_mut().others += 1;
-                state.redraw = true;
+                state.info_changed = true;
                 let begun = Instant::now();
                 client.micros = local.micros(begun);
                 if client.tracking.redirect.is_some() {
                     client.tracking.is_broken = local.is_redirect_broken(client.id);
                 }
                 if client.topics.any() || client.tracking.is_on {
-                    // What was told before leaves before, in the protocol that the client has read so far.
-                    state.outlet.send_messages();
+                    // Flush pending push messages first, because they are encoded in the current
+                    // protocol version.
+                    state.output.send_messages();
                 }
-                let then = run(client, &local.facts(), argv, &mut reply);
-                state.outlet.speak(client.resp3);
+                let then = run(client, &local.stats(), argv, &mut reply);
+                state.output.set_resp3(client.resp3);
                 let took = begun.elapsed();
-                local.spend(spec, took);
-                local.note_round(took, Some(spec), client, || said(argv));
+                local.record_time(spec, took);
+                local.record_latency(took, Some(spec), client, || slowlog_args(argv));
                 answered(local, Some(spec), gathered);
-                if then == Then::Reset {
+                if then == SessionAction::Reset {
                     state.queue = None;
                     forget_watched(state, local);
                     forget_topics(state, local);
                     state.log_out(local);
                 }
-                return (then == Then::Close).then_some(Next::Close);
+                return (then == SessionAction::Close).then_some(Next::Close);
             }
             Plan::Node(run) => {
                 local.counters.borrow_mut().others += 1;
-                state.redraw = true;
-                // Rare and about the node's clock: a pause ends when it says.
+                state.info_changed = true;
+                // These commands are rare, and `CLIENT PAUSE` needs an exact time to compute its
+                // deadline.
                 client.active_at = local.setup.steady();
-                return match run(client, &local.facts(), argv, &mut reply) {
+                return match run(client, &local.stats(), argv, &mut reply) {
                     Some(query) => Some(Next::NodeQuery(query)),
                     None => {
                         note_untimed(spec, argv, client, local);
@@ -726,14 +750,14 @@ fn request(
             }
             Plan::PubSub(call) => {
                 local.counters.borrow_mut().others += 1;
-                // What comes before a message has taken effect when it is heard.
+                // Earlier commands must take effect before subscribers receive the message.
                 return match call {
                     PubSubCall::Publish(kind) if is_answered && is_awake(state, local) => {
                         publish(kind, argv, state, local, &mut reply);
                         note_untimed(spec, argv, &state.client, local);
                         answered(local, Some(spec), gathered)
                     }
-                    call => Some(Next::Messages(call, argv.from(0).collect())),
+                    call => Some(Next::PubSub(call, argv.from(0).collect())),
                 };
             }
             Plan::Script(command) => {
@@ -745,7 +769,7 @@ fn request(
                     spec,
                     callee,
                     argv,
-                    client.holds_answer(),
+                    client.suppresses_reply(),
                 );
                 return None;
             }
@@ -753,7 +777,7 @@ fn request(
                 local.counters.borrow_mut().others += 1;
                 return Some(Next::Acl(command, argv.from(0).collect()));
             }
-            Plan::Refused(error) => {
+            Plan::Rejected(error) => {
                 reply.error(&error);
                 return answered(local, Some(spec), gathered);
             }
@@ -772,13 +796,13 @@ fn request(
     None
 }
 
-/// Notes what a client reads that keeps copies of keys.
+/// Records the keys that a tracking client's command accesses.
 #[cold]
 fn note_reads(spec: &Spec, argv: Argv<'_>, state: &mut State) {
     let State { client, queue, reads, .. } = state;
-    // In a transaction one word holds for all of it.
-    let says = spec.executes() && queue.as_ref().is_some_and(Queue::says_what_is_kept);
-    let notes = client.tracking.notes_reads() || says && !client.tracking.is_broadcast;
+    // A `CLIENT CACHING` inside a transaction applies to the whole transaction.
+    let says = spec.is_exec() && queue.as_ref().is_some_and(Queue::has_client_caching);
+    let notes = client.tracking.tracks_reads() || says && !client.tracking.is_broadcast;
     let mut note = |key: &[u8]| {
         reads.any = true;
         if notes {
@@ -786,7 +810,7 @@ fn note_reads(spec: &Spec, argv: Argv<'_>, state: &mut State) {
         }
     };
     match queue {
-        Some(queue) if spec.executes() => queue.visit_keys_read(client.table, &mut note),
+        Some(queue) if spec.is_exec() => queue.visit_keys_read(client.table, &mut note),
         Some(_) => return,
         None if client.tracking.no_loop && writes_one_key(spec, argv) => {
             reads.any = true;
@@ -800,64 +824,72 @@ fn note_reads(spec: &Spec, argv: Argv<'_>, state: &mut State) {
         }
         None => visit_keys_read(spec, argv, client.table, &mut note),
     }
-    if !spec.is_about_clients() && !spec.begins_transaction() {
+    if !spec.is_client_subcommand() && !spec.begins_transaction() {
         client.tracking.caching = None;
     }
 }
 
-/// Whether the arbiter knows all subscribers: the clock is looked at once for all that is gathered together.
-fn is_awake(state: &mut State, local: &Local) -> bool {
-    state.is_awake = state.is_awake || !local.has_slept();
+/// Returns whether this thread's subscription table is current. Reads the clock only once per round
+/// of gathered requests.
+fn is_awake(state: &mut State, local: &WorkerState) -> bool {
+    state.is_awake = state.is_awake || !local.has_stalled();
     state.is_awake
 }
 
-/// Offers the slow log a command that is not timed. It is logged only if the threshold is zero.
-fn note_untimed(spec: &Spec, argv: Argv<'_>, client: &Client, local: &Local) {
-    local.note_round(Duration::ZERO, Some(spec), client, || said(argv));
+/// Records a command that is not timed. It enters the slow log only if the threshold is zero.
+fn note_untimed(spec: &Spec, argv: Argv<'_>, client: &Client, local: &WorkerState) {
+    local.record_latency(Duration::ZERO, Some(spec), client, || slowlog_args(argv));
 }
 
-/// A request's words for the slow log, without secrets.
-fn said(argv: Argv<'_>) -> SlowArgs {
-    let public = public_words(argv);
+/// Returns a request's arguments for the slow log, with secrets redacted.
+fn slowlog_args(argv: Argv<'_>) -> SlowArgs {
+    let public = public_arg_count(argv);
     SlowArgs::new((0..argv.len()).map(|at| if at < public { argv.get(at) } else { b"(redacted)" }))
 }
 
 impl Gathered {
-    /// How many calls of scripts there are.
+    /// Returns the number of gathered script calls.
     #[inline]
     fn calls(&self) -> usize {
         self.calls.as_ref().map_or(0, |calls| calls.len())
     }
 
-    /// Gathers a transaction.
-    fn spread(&mut self, spread: Spread) {
-        let Work { shares, script, .. } = &spread.work;
-        let roams = |batch: &Batch| batch.iter().any(|op| Redis::roams(&op));
-        match roams(script) || shares.iter().any(|(_, share)| roams(&share.batch)) {
-            true => self.flight.spread_alone(),
-            false => self.flight.spread(),
+    /// Adds a multi-partition transaction.
+    fn add_transaction(&mut self, spread: PendingTxn) {
+        let TxnRequest { parts, coordinator_ops, .. } = &spread.work;
+        let has_dynamic_keys = |batch: &Batch| batch.iter().any(|op| Redis::has_dynamic_keys(&op));
+        match has_dynamic_keys(coordinator_ops)
+            || parts.iter().any(|(_, share)| has_dynamic_keys(&share.batch))
+        {
+            true => self.flight.push_exclusive_transaction(),
+            false => self.flight.push_transaction(),
         }
-        self.spreads.push(Some(spread));
+        self.transactions.push(Some(spread));
     }
 }
 
-/// Where the client's commands are asked.
-fn place<'a>(client: &Client, local: &'a Local) -> Placing<'a> {
-    local.placing(client.table, client.resp3)
+/// Returns the routing context for the client's commands.
+fn place<'a>(client: &Client, local: &'a WorkerState) -> RoutingContext<'a> {
+    local.routing_context(client.table, client.resp3)
 }
 
-/// Ends a reply that the Session gave itself; `spec` if it is that of a command that was begun.
-fn answered(local: &Local, spec: Option<&'static Spec>, gathered: &mut Gathered) -> Option<Next> {
-    local.note_reply(spec, gathered.flight.end_own());
+/// Completes a reply that the Session has produced itself. `spec` is given if the command was
+/// executed rather than rejected.
+fn answered(
+    local: &WorkerState,
+    spec: Option<&'static Spec>,
+    gathered: &mut Gathered,
+) -> Option<Next> {
+    local.note_reply(spec, gathered.flight.end_immediate());
     None
 }
 
-fn waiting(local: &Local) -> String {
-    match local.standing() {
-        Standing::Waiting(missing) => {
+fn loading_error(local: &WorkerState) -> String {
+    match local.readiness() {
+        Readiness::Waiting(missing) => {
             let missing: Vec<String> = missing.iter().map(NodeId::to_string).collect();
             format!("LOADING waiting for nodes {}", missing.join(", "))
         }
-        Standing::Formed => "LOADING starting".into(),
+        Readiness::Formed => "LOADING starting".into(),
     }
 }

@@ -1,13 +1,13 @@
-//! The submission queue between an arbiter's Sessions and its Bucket.
+//! The submission queue between a worker thread's Sessions and its Bucket.
 //!
-//! A client that does not pipeline has one command under way, so its Session has a batch of one.
-//! But in one turn of the arbiter many Sessions read, and what they read can be served together:
-//! each submits its batch, the first one rings, and the Bucket takes the whole queue with
-//! one message. That saves a message and a channel a command, and the cache misses of fifty
-//! lone commands overlap as those of one long batch do.
+//! A client that does not pipeline produces batches of one command. But many Sessions read in the
+//! same turn of the event loop, and their batches can be served together. Each Session submits its
+//! batch, the first one notifies the Bucket, and the Bucket takes the whole queue. This saves a
+//! message and a channel per command, and lets the cache misses of fifty single commands overlap as
+//! in one long batch.
 //!
-//! All of it is plain values of one thread. Batches for other arbiters and nodes travel as
-//! [`Execute`](crate::actors::bucket::Execute).
+//! The queue is confined to one thread and needs no synchronisation. Batches for other threads and
+//! nodes are sent as [`Execute`](crate::actors::bucket::Execute).
 
 use quorate_batch::{Batch, Replies};
 use std::cell::RefCell;
@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-/// Batches that wait for the Bucket of their arbiter.
+/// The batches waiting for the Bucket on the same thread.
 #[derive(Debug, Default)]
 pub struct SubmissionQueue {
     submitted: RefCell<Vec<Submitted>>,
@@ -28,22 +28,22 @@ pub struct Submitted {
     pub batch: Batch,
     /// An empty buffer for their replies.
     pub replies: Replies,
-    /// Where what becomes of them is put.
+    /// The slot that receives the result.
     pub slot: Rc<Slot>,
 }
 
-/// A batch served.
+/// The result of a submitted batch.
 #[derive(Debug)]
 pub struct Served {
-    /// The operations, for their buffers.
+    /// The operations, returned so that their buffers can be reused.
     pub batch: Batch,
-    /// As many replies as were reached before they grew too large.
+    /// The replies. There may be fewer than operations, if the reply size limit was reached.
     pub replies: Replies,
-    /// How long it took, from its turn on.
+    /// The time from the start of the batch's execution to its replies.
     pub took: Duration,
 }
 
-/// A Session's place in the queue: it has at most one batch there.
+/// A Session's slot for the result of its batch. A Session has at most one batch in the queue.
 #[derive(Debug, Default)]
 pub struct Slot {
     served: RefCell<Option<Served>>,
@@ -51,7 +51,8 @@ pub struct Slot {
 }
 
 impl SubmissionQueue {
-    /// Lays a batch down. True for the first one: its Session rings for the Bucket.
+    /// Queues a batch. Returns true if the queue was empty, in which case the caller must notify
+    /// the Bucket.
     #[inline]
     pub fn submit(&self, submitted: Submitted) -> bool {
         let mut all = self.submitted.borrow_mut();
@@ -59,7 +60,7 @@ impl SubmissionQueue {
         all.len() == 1
     }
 
-    /// Takes all that was submitted down, and leaves `empty` in its place.
+    /// Takes all queued batches, and reuses `empty` as the new queue.
     pub fn swap(&self, empty: Vec<Submitted>) -> Vec<Submitted> {
         debug_assert!(empty.is_empty());
         self.submitted.replace(empty)
@@ -67,9 +68,9 @@ impl SubmissionQueue {
 }
 
 impl Slot {
-    /// Gives the Session what it waits for.
+    /// Stores the result and wakes the Session.
     #[inline]
-    pub fn give(&self, served: Served) {
+    pub fn complete(&self, served: Served) {
         let before = self.served.replace(Some(served));
         debug_assert!(before.is_none(), "a Session has one batch in the submission queue");
         if let Some(waker) = &*self.waker.borrow() {
@@ -77,7 +78,7 @@ impl Slot {
         }
     }
 
-    /// Takes it; if it is not there yet, `context` is woken when it is.
+    /// Takes the result, or registers `context` to be woken when it arrives.
     #[inline]
     pub fn poll(&self, context: &Context<'_>) -> Poll<Served> {
         if let Some(served) = self.served.take() {
@@ -96,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_first_one_rings() {
+    fn only_first_submission_notifies_bucket() {
         let submissions = SubmissionQueue::default();
         let slot = Rc::new(Slot::default());
         let submit = || {
@@ -109,12 +110,12 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_gives_once() {
+    fn slot_yields_result_once() {
         let slot = Slot::default();
         let context = Context::from_waker(Waker::noop());
         assert!(slot.poll(&context).is_pending());
         let (batch, replies) = (Batch::new(), Replies::default());
-        slot.give(Served { batch, replies, took: Duration::from_micros(3) });
+        slot.complete(Served { batch, replies, took: Duration::from_micros(3) });
         match slot.poll(&context) {
             Poll::Ready(served) => assert_eq!(served.took, Duration::from_micros(3)),
             Poll::Pending => panic!("it was given"),

@@ -1,22 +1,22 @@
 //! The UserStore: a node's copy of the cluster's users.
 //!
-//! It compares revisions with the other nodes, hands new users to the arbiters and keeps them in a file, so
-//! that a node which starts without a majority still knows them. [`quorate_acl::lease`] decides for how
-//! long the copy counts; [`changes`] makes new revisions.
+//! It compares revisions with the other nodes, sends new revisions to the worker threads, and saves
+//! them to a file, so that a node that starts without a majority still has users.
+//! [`quorate_acl::lease`] decides how long the copy is valid; [`changes`] creates new revisions.
 
 mod changes;
 
 pub use self::changes::{Change, Reload, Save};
 
-use self::changes::{Changes, ask_catalog};
-use crate::actors::book::Book;
-use crate::actors::bucket::Obey;
-use crate::actors::peer::Convey;
+use self::changes::{Changes, query_catalog};
+use crate::actors::bucket::SetUsers;
+use crate::actors::peer::SendPacket;
+use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{Actor, AsyncContext, Context, Handler, Message};
 use actix_rt::ArbiterHandle;
 use futures::future::join_all;
-use quorate_acl::lease::{Freshness, ROUND_MS, UsersLease, UsersNews};
+use quorate_acl::lease::{Freshness, ROUND_MS, UsersGossip, UsersLease};
 use quorate_acl::users::{UserMap, Users};
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{NodeId, Now};
@@ -31,52 +31,52 @@ use tokio::sync::oneshot;
 /// The file in the node's data directory.
 const FILE: &str = "users";
 
-/// The actor.
+/// The actor that keeps a node's users up to date.
 pub struct UserStore {
     node: NodeId,
     config: Arc<Config>,
     clock: fn() -> Now,
-    book: Option<Arc<Book>>,
-    /// Where files are read and written: a disk may hang.
+    router: Option<Arc<Router>>,
+    /// The thread for file I/O, which may hang.
     disk: ArbiterHandle,
-    /// The latest revision that this node knows.
+    /// The latest revision known to this node.
     known: Arc<Users>,
-    /// What the node declares, until a revision has that.
+    /// The users declared in this node's configuration, until a revision includes them.
     declared: Option<Arc<UserMap>>,
-    /// Both together.
-    obeyed: Arc<Users>,
+    /// The users in force: `known` with `declared` applied.
+    effective: Arc<Users>,
     lease: UsersLease,
     changes: Changes,
     is_formed: bool,
-    is_settling: bool,
-    is_asking_catalog: bool,
+    is_installing: bool,
+    is_querying_catalog: bool,
 }
 
-/// The address book is ready.
+/// Provides the router at startup.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Wire(pub Arc<Book>);
+pub struct Wire(pub Arc<Router>);
 
-/// The cluster is formed: its catalog may be asked.
+/// A notification that the cluster is formed, so the catalog can be queried.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Formed;
 
-/// A link to a node stands.
+/// A notification that the link to a node is up.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Linked(pub NodeId);
 
-/// A node has said this.
+/// A message about users from another node.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Heard(pub NodeId, pub UsersNews);
+pub struct UsersMessage(pub NodeId, pub UsersGossip);
 
 impl UserStore {
-    /// Reads the users that a node has kept. It declares `declared`.
+    /// Loads the saved users and applies `declared`, the users from the node's configuration.
     ///
     /// # Errors
-    /// When its file is damaged.
+    /// When the file is damaged.
     pub fn open(
         config: Arc<Config>,
         node: NodeId,
@@ -91,17 +91,17 @@ impl UserStore {
             node,
             config,
             clock,
-            book: None,
+            router: None,
             disk,
             known: Arc::default(),
             declared: Some(Arc::new(declared)),
-            obeyed: Arc::default(),
+            effective: Arc::default(),
             changes: Changes::default(),
             is_formed: false,
-            is_settling: false,
-            is_asking_catalog: false,
+            is_installing: false,
+            is_querying_catalog: false,
         };
-        store.know(known);
+        store.set_known(known);
         Ok(store)
     }
 
@@ -110,57 +110,61 @@ impl UserStore {
     /// # Errors
     /// When the file is damaged.
     pub fn read(config: &Config, node: NodeId) -> Result<Users> {
-        let file = config.data_of(node).join(FILE);
-        Ok(private::read_sealed(&file, Users::parse)?.unwrap_or_default())
+        let file = config.data_dir(node).join(FILE);
+        Ok(private::read_checksummed(&file, Users::parse)?.unwrap_or_default())
     }
 
-    /// The users that the node obeys.
+    /// Returns the users in force.
     pub fn users(&self) -> Arc<Users> {
-        self.obeyed.clone()
+        self.effective.clone()
     }
 
-    fn know(&mut self, mut users: Users) {
+    fn set_known(&mut self, mut users: Users) {
         self.known = Arc::new(users.clone());
         self.declared.iter().for_each(|declared| users.declare(self.node, declared));
         self.declared.take_if(|_| users == *self.known);
-        self.obeyed = Arc::new(users);
+        self.effective = Arc::new(users);
     }
 
-    /// Takes users if they are later, and lets the other nodes know that there are such.
+    /// Adopts a revision if it is newer, and announces it to the other nodes.
     fn adopt(&mut self, users: Option<Users>, ctx: &mut Context<Self>) {
         let Some(users) = users.filter(|users| users.revision() > self.known.revision()) else {
             return;
         };
         log::info!(target: "access", "users are at revision {}", users.revision().number);
-        self.know(users);
-        self.settle(ctx);
-        self.tell_all(Some((self.clock)()));
+        self.set_known(users);
+        self.install(ctx);
+        self.broadcast(Some((self.clock)()));
     }
 
-    /// Has all arbiters obey the latest revision, writes it to disk, and says so.
-    fn settle(&mut self, ctx: &mut Context<Self>) {
-        self.tell_arbiters();
+    /// Installs the latest revision on all worker threads and writes it to disk, then reports that
+    /// to the other nodes.
+    fn install(&mut self, ctx: &mut Context<Self>) {
+        self.update_workers();
         let revision = self.known.revision();
-        let Some(book) =
-            self.book.as_ref().filter(|_| !self.is_settling && revision > self.lease.settled())
+        let Some(router) = self
+            .router
+            .as_ref()
+            .filter(|_| !self.is_installing && revision > self.lease.durable_revision())
         else {
             return;
         };
-        self.is_settling = true;
-        // Without a term of its own: this one may be overtaken while it waits for room in a mailbox.
-        let obeyed = join_all(book.buckets.iter().map(|bucket| bucket.send(Obey(None))));
-        let (file, users) = (self.config.data_of(self.node).join(FILE), self.known.clone());
-        let written = self.on_disk(move || private::write_sealed(&file, &users.text().0));
+        self.is_installing = true;
+        // This is only a barrier. It carries no lease, because it may be overtaken while it waits
+        // for mailbox space.
+        let obeyed = join_all(router.buckets.iter().map(|bucket| bucket.send(SetUsers(None))));
+        let (file, users) = (self.config.data_dir(self.node).join(FILE), self.known.clone());
+        let written = self.on_disk(move || private::write_checksummed(&file, &users.text().0));
         ctx.spawn(futures::future::join(obeyed, written).into_actor(self).map(
             move |(_, written), store, ctx| {
-                store.is_settling = false;
+                store.is_installing = false;
                 if let Err(error) = written {
                     return log::warn!(target: "access", "{error}; trying again");
                 }
-                store.lease.settle(revision);
-                store.tell_all(None);
+                store.lease.mark_durable(revision);
+                store.broadcast(None);
                 store.acknowledge();
-                store.settle(ctx);
+                store.install(ctx);
             },
         ));
     }
@@ -179,50 +183,51 @@ impl UserStore {
     fn round(&mut self, ctx: &mut Context<Self>) {
         let now = (self.clock)();
         if self.lease.begin_round(now) || self.changes.is_in_doubt {
-            self.consult_catalog(ctx);
+            self.refresh_from_catalog(ctx);
         }
-        self.tell_all(Some(now));
-        self.settle(ctx);
+        self.broadcast(Some(now));
+        self.install(ctx);
         self.acknowledge();
         self.declare(ctx);
     }
 
-    fn consult_catalog(&mut self, ctx: &mut Context<Self>) {
-        let Some(book) = self.book.as_ref().filter(|_| self.is_formed && !self.is_asking_catalog)
+    fn refresh_from_catalog(&mut self, ctx: &mut Context<Self>) {
+        let Some(router) =
+            self.router.as_ref().filter(|_| self.is_formed && !self.is_querying_catalog)
         else {
             return;
         };
-        self.is_asking_catalog = true;
+        self.is_querying_catalog = true;
         let (query, now) = (CatalogQuery::Users(self.known.revision().number), (self.clock)());
-        let has_copies = book.topology.placement().replicas(self.config.catalog()).len() > 1;
-        let asked = ask_catalog(book, self.config.catalog(), query);
+        let has_copies = router.topology.placement().replicas(self.config.catalog()).len() > 1;
+        let asked = query_catalog(router, self.config.catalog(), query);
         ctx.spawn(asked.into_actor(self).map(move |answer, store, ctx| {
-            store.is_asking_catalog = false;
+            store.is_querying_catalog = false;
             let Ok(later) = answer else { return };
             store.adopt(later, ctx);
-            store.lease.hear_catalog(now, has_copies);
-            store.tell_arbiters();
+            store.lease.on_catalog_response(now, has_copies);
+            store.update_workers();
         }));
     }
 
     fn is_confirmed(&self) -> bool {
-        self.lease.term().at((self.clock)()) == Freshness::Confirmed
+        self.lease.deadlines().at((self.clock)()) == Freshness::Confirmed
     }
 
-    fn tell_arbiters(&self) {
-        for bucket in self.book.iter().flat_map(|book| &book.buckets) {
-            bucket.do_send(Obey(Some((self.users(), self.lease.term()))));
+    fn update_workers(&self) {
+        for bucket in self.router.iter().flat_map(|router| &router.buckets) {
+            bucket.do_send(SetUsers(Some((self.users(), self.lease.deadlines()))));
         }
     }
 
-    fn tell_all(&self, asks: Option<Now>) {
-        let news = self.lease.news(self.known.revision(), asks);
-        self.config.nodes().iter().for_each(|node| self.tell(node.id, news.clone()));
+    fn broadcast(&self, asks: Option<Now>) {
+        let news = self.lease.gossip(self.known.revision(), asks);
+        self.config.nodes().iter().for_each(|node| self.send_to(node.id, news.clone()));
     }
 
-    fn tell(&self, node: NodeId, news: UsersNews) {
-        if let Some(peer) = self.book.as_ref().and_then(|book| book.peers.get(&node)) {
-            peer.do_send(Convey(Packet::Users(Box::new(news))));
+    fn send_to(&self, node: NodeId, news: UsersGossip) {
+        if let Some(peer) = self.router.as_ref().and_then(|router| router.peers.get(&node)) {
+            peer.do_send(SendPacket(Packet::Users(Box::new(news))));
         }
     }
 }
@@ -234,17 +239,18 @@ impl Actor for UserStore {
 impl Handler<Wire> for UserStore {
     type Result = ();
 
-    fn handle(&mut self, Wire(book): Wire, ctx: &mut Context<Self>) {
-        self.book = Some(book);
-        self.round_and_rest(ctx);
+    fn handle(&mut self, Wire(router): Wire, ctx: &mut Context<Self>) {
+        self.router = Some(router);
+        self.run_rounds(ctx);
     }
 }
 
 impl UserStore {
-    /// No interval: after a pause it would make up for lost rounds, and none of them could be answered.
-    fn round_and_rest(&mut self, ctx: &mut Context<Self>) {
+    /// Runs a round and schedules the next. An interval timer would replay missed rounds after a
+    /// pause, too quickly for any of them to be answered.
+    fn run_rounds(&mut self, ctx: &mut Context<Self>) {
         self.round(ctx);
-        ctx.run_later(Duration::from_millis(ROUND_MS), UserStore::round_and_rest);
+        ctx.run_later(Duration::from_millis(ROUND_MS), UserStore::run_rounds);
     }
 }
 
@@ -253,7 +259,7 @@ impl Handler<Formed> for UserStore {
 
     fn handle(&mut self, _: Formed, ctx: &mut Context<Self>) {
         self.is_formed = true;
-        self.consult_catalog(ctx);
+        self.refresh_from_catalog(ctx);
         self.declare(ctx);
     }
 }
@@ -262,35 +268,38 @@ impl Handler<Linked> for UserStore {
     type Result = ();
 
     fn handle(&mut self, Linked(node): Linked, _: &mut Context<Self>) {
-        self.tell(node, self.lease.news(self.known.revision(), Some((self.clock)())));
+        self.send_to(node, self.lease.gossip(self.known.revision(), Some((self.clock)())));
     }
 }
 
-impl Handler<Heard> for UserStore {
+impl Handler<UsersMessage> for UserStore {
     type Result = ();
 
-    fn handle(&mut self, Heard(node, news): Heard, ctx: &mut Context<Self>) {
+    fn handle(&mut self, UsersMessage(node, news): UsersMessage, ctx: &mut Context<Self>) {
         let later = news.text.as_ref().filter(|_| news.known > self.known.revision());
         self.adopt(later.and_then(|text| Users::parse(&text.0)), ctx);
-        let (known, term) = (self.known.revision(), self.lease.term());
-        let vouched = self.lease.vouches();
-        self.lease.hear(node, &news, known, (self.clock)());
-        if self.lease.vouches() && !vouched {
-            self.tell_all(Some((self.clock)()));
+        let (known, term) = (self.known.revision(), self.lease.deadlines());
+        let vouched = self.lease.counts_for_quorum();
+        self.lease.on_gossip(node, &news, known, (self.clock)());
+        if self.lease.counts_for_quorum() && !vouched {
+            self.broadcast(Some((self.clock)()));
         }
-        // A node that asks may have begun to answer: no round is waited for to find that out.
+        // A node that sends a request may have just become able to answer. Query it now instead of
+        // waiting for the next round.
         let is_asked_back = news.asks.is_some()
             && news.answers.is_none()
-            && self.lease.vouches()
+            && self.lease.counts_for_quorum()
             && !self.is_confirmed();
-        if self.lease.term() != term {
-            self.tell_arbiters();
+        if self.lease.deadlines() != term {
+            self.update_workers();
         }
         if news.asks.is_some() || news.known < known {
             let text = (news.known < known).then(|| self.known.text());
-            let (answers, asks) =
-                (news.asks.filter(|_| self.lease.vouches()), is_asked_back.then(self.clock));
-            self.tell(node, UsersNews { answers, text, ..self.lease.news(known, asks) });
+            let (answers, asks) = (
+                news.asks.filter(|_| self.lease.counts_for_quorum()),
+                is_asked_back.then(self.clock),
+            );
+            self.send_to(node, UsersGossip { answers, text, ..self.lease.gossip(known, asks) });
         }
         self.acknowledge();
     }

@@ -1,11 +1,11 @@
 //! Samples a node's threads from the control thread, and reports when the node is busy.
 //!
-//! [`quorate_cluster::watchdog`] decides. A report goes to the other nodes over the control
-//! connections, which this thread serves too, and to this node's Buckets and Coordinator.
+//! [`quorate_cluster::watchdog`] makes the decisions. A report goes to this node's Buckets and
+//! Coordinator, and to the other nodes over the control connections, which this thread also serves.
 
-use crate::actors::book::Book;
 use crate::actors::bucket::DiskBusy;
-use crate::actors::log::Stop;
+use crate::actors::router::Router;
+use crate::actors::wal_writer::Stop;
 use crate::metrics::LogCounts;
 use actix_rt::ArbiterHandle;
 use quorate_base::ids::Now;
@@ -27,7 +27,7 @@ const SLOW_DISK_LOGGED: Duration = Duration::from_secs(60);
 /// A thread that is sampled.
 struct Monitored {
     arbiter: ArbiterHandle,
-    /// The pending probe. Its answer is the thread's clock.
+    /// The pending probe, which returns the thread's CPU clock.
     probe: Option<oneshot::Receiver<ThreadClock>>,
     clock: Option<ThreadClock>,
     /// The thread's CPU time at the last sample.
@@ -73,7 +73,7 @@ impl Monitored {
 /// Samples the worker threads and the log's thread until the process exits. Signals `busy` once per
 /// period while the node is busy, and calls `stop` if a worker or the log stays blocked.
 pub async fn run(
-    book: Arc<Book>,
+    router: Arc<Router>,
     workers: Vec<ArbiterHandle>,
     log: ArbiterHandle,
     log_counts: Arc<LogCounts>,
@@ -127,11 +127,11 @@ pub async fn run(
         if cause.is_some() {
             let now = clock();
             busy.send_replace(BusyStamp { wall: now.wall.0, mono: now.mono });
-            book.tell_busy(book.node);
+            router.notify_busy(router.node);
         }
         if cause == Some(BusyCause::Disk) {
             // A stalled Bucket's mailbox must not grow, and its timers are not running.
-            book.buckets.iter().for_each(|bucket| drop(bucket.try_send(DiskBusy)));
+            router.buckets.iter().for_each(|bucket| drop(bucket.try_send(DiskBusy)));
         }
     }
 }

@@ -1,16 +1,18 @@
-//! Where a test has this process die: read of the environment, in builds for such tests only.
+//! Reads from the environment the failpoint at which a crash test kills this process. Only builds
+//! with the `failpoints` feature have failpoints.
 
 use crate::actors::failpoint::Failpoint;
 use quorate_base::error::Result;
 
-/// What names the point, as `prepare.logged` or `prepare.logged:3`.
+/// The environment variable that names the failpoint, for example `prepare.logged` or
+/// `prepare.logged:3`.
 #[cfg(feature = "failpoints")]
 const VARIABLE: &str = "QUORATE_FAILPOINT";
 
-/// The point that the environment names, if any.
+/// Returns the failpoint named by the environment, or an unarmed one if the variable is unset.
 ///
 /// # Errors
-/// When there is no such point.
+/// Fails if the variable names an unknown failpoint.
 #[cfg(feature = "failpoints")]
 pub(crate) fn armed() -> Result<Failpoint> {
     use quorate_base::error::Error;
@@ -20,7 +22,7 @@ pub(crate) fn armed() -> Result<Failpoint> {
     armed.map_err(|why| Error::Arguments(format!("{VARIABLE}: {why}")))
 }
 
-/// None: this build has no points.
+/// Returns an unarmed failpoint, because this build has no failpoints.
 #[cfg(not(feature = "failpoints"))]
 pub(crate) fn armed() -> Result<Failpoint> {
     Ok(Failpoint::default())

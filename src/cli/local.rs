@@ -1,12 +1,12 @@
 //! `--role local`: a whole cluster in one process, on loopback.
 
-use super::run::{LOST, run as run_nodes};
+use super::run::{LOST_DATA_ADVICE, run as run_nodes};
 use crate::actors::recovery;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use log::LevelFilter;
 use quorate_base::error::{Error, Result};
-use quorate_config::{ARBITERS_MAX, Config, Durability, NODES_MAX};
+use quorate_config::{Config, Durability, NODES_MAX, WORKER_THREADS_MAX};
 use quorate_sys::clock::wall_clock;
 use quorate_tools::chat::{self, LISTEN};
 use quorate_tools::output::report;
@@ -18,37 +18,37 @@ use std::process::ExitCode;
 use std::sync::mpsc;
 use tempfile::TempDir;
 
-/// A whole Quorate cluster in one process, on loopback
+/// Run a whole Quorate cluster in one process, on loopback
 #[derive(Debug, Parser)]
 #[command(name = "quorate --role local", disable_version_flag = true)]
-struct Local {
-    /// How many nodes
+struct LocalOptions {
+    /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=NODES_MAX as i64))]
     nodes: u16,
-    /// Ports start here: node n serves clients at BASE+n, peers at BASE+100+n, HTTP at BASE+200+n
+    /// Base port: node n serves clients on BASE+n, peers on BASE+100+n and HTTP on BASE+200+n
     #[arg(long, default_value_t = 7000, value_name = "BASE")]
     port: u16,
-    /// Keep the data here, node n's in DIR/node-n, and take up what is there; without it the data
-    /// is in a temporary folder and gone when the process ends
+    /// Store node n's data in DIR/node-n, reusing any existing data; by default, a temporary
+    /// directory is used and deleted on exit
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// How many nodes hold each key: 1, 3, 5 or 7; by default 3, or 1 where there are fewer nodes
+    /// Replicas of each key: 1, 3, 5 or 7; the default is 3, or 1 with fewer than 3 nodes
     #[arg(long, value_name = "N")]
     replicas: Option<u8>,
-    /// What an acknowledged write survives: loss of power (sync, the default), loss of processes
-    /// (interval), nothing (none, for 1 replica)
+    /// Failures that an acknowledged write survives: power loss (sync, the default), process
+    /// crashes (interval), or none (none, only with 1 replica)
     #[arg(long, value_name = "WHAT", value_parser = durability())]
     durability: Option<Durability>,
     /// Make table 2 ("carts") eventually consistent, and use it for /get and /put over HTTP
     #[arg(long)]
     eventual: bool,
-    /// Threads a node
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=ARBITERS_MAX as i64))]
+    /// Worker threads per node
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=WORKER_THREADS_MAX as i64))]
     arbiters: u16,
-    /// Run a chat server too, for browsers at this address
+    /// Also run a chat server at this address
     #[arg(long, value_name = "HOST:PORT", num_args = 0..=1, default_missing_value = LISTEN)]
     chat: Option<String>,
-    /// How much to log: off, error, warn, info, debug, trace
+    /// Log level: off, error, warn, info, debug, trace
     #[arg(long, default_value = "warn", value_name = "LEVEL")]
     log_level: LevelFilter,
     /// Drop keys that cannot be read from a snapshot, instead of exiting; each one is logged
@@ -56,34 +56,34 @@ struct Local {
     skip_unreadable_keys: bool,
 }
 
-/// The role's options.
+/// Returns the role's command-line definition.
 pub(crate) fn command() -> clap::Command {
-    Local::command()
+    LocalOptions::command()
 }
 
-/// Runs the role.
+/// Runs the cluster until it is stopped, and returns the exit code.
 pub(crate) fn run(matches: &ArgMatches) -> ExitCode {
-    let options = match Local::from_arg_matches(matches) {
+    let options = match LocalOptions::from_arg_matches(matches) {
         Ok(options) => options,
         Err(error) => error.exit(),
     };
     let served = serve(&options);
     match served {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error @ Error::Listen(_)) => report(&error, "; choose others with --port BASE"),
-        Err(error @ Error::Corrupt(_)) => report(&error, LOST),
+        Err(error @ Error::ListenError(_)) => report(&error, "; choose others with --port BASE"),
+        Err(error @ Error::Corrupt(_)) => report(&error, LOST_DATA_ADVICE),
         Err(error) => report(&error, ""),
     }
 }
 
-/// The words for a durability, as options.
+/// Returns the parser for `--durability`.
 fn durability() -> impl TypedValueParser<Value = Durability> {
     PossibleValuesParser::new(Durability::ALL.map(Durability::name))
         .try_map(|name| Durability::named(&name).ok_or("no durability"))
 }
 
 /// Returns the configuration for these options, with or without the eventual table.
-fn configure(options: &Local, eventual: bool) -> Result<Config> {
+fn configure(options: &LocalOptions, eventual: bool) -> Result<Config> {
     let mut config = Config::local(options.nodes, options.port)?
         .with_class(options.replicas, options.durability)?;
     if eventual {
@@ -97,7 +97,7 @@ fn configure(options: &Local, eventual: bool) -> Result<Config> {
 }
 
 /// Rejects a data directory that was created with other options, and names the options to use.
-fn check_data(options: &Local, data: &Path) -> Result<()> {
+fn check_data(options: &LocalOptions, data: &Path) -> Result<()> {
     let check = |eventual| -> Result<()> {
         let config = configure(options, eventual)?;
         config.nodes().iter().try_for_each(|node| recovery::check(&config, node.id).map(drop))
@@ -121,17 +121,17 @@ fn check_data(options: &Local, data: &Path) -> Result<()> {
     }))
 }
 
-fn serve(options: &Local) -> Result<()> {
+fn serve(options: &LocalOptions) -> Result<()> {
     let mut config = configure(options, options.eventual)?;
     quorate_logging::init(options.log_level, wall_clock).map_err(Error::Arguments)?;
     config.skip_unreadable_keys = options.skip_unreadable_keys;
-    // Removed when it is dropped, which is after the nodes have stopped.
+    // The directory is deleted on drop, after the nodes have stopped.
     let mut temporary = None;
     match &options.data {
         Some(data) => check_data(options, data)?,
-        None => config.data = temporary.insert(temporary_folder()?).path().to_owned(),
+        None => config.data = temporary.insert(temporary_dir()?).path().to_owned(),
     }
-    // Before the nodes start: an address that is taken is to be told at once.
+    // Bind before starting the nodes, so that an address in use is reported immediately.
     let listener = options.chat.as_ref().map(|address| quorate_chat::listen(address));
     let listener = listener
         .transpose()
@@ -140,16 +140,16 @@ fn serve(options: &Local) -> Result<()> {
     run_nodes(config, &nodes, |config, took| {
         let mut banner = banner(config, took, options.data.is_some());
         if let Some(listener) = listener {
-            banner += &format!("\n\nPeople can talk at {}", talk(config, listener));
+            banner += &format!("\n\nPeople can talk at {}", start_chat_server(config, listener));
         }
-        // The cluster serves whether or not this is still read (`quorate | head -1`).
+        // Keep serving even if standard output is closed (`quorate | head -1`).
         let _ = writeln!(std::io::stdout(), "{banner}");
     })
 }
 
-/// Starts a chat server on a thread of its own. Returns where it is.
+/// Starts a chat server on its own thread and returns its address.
 #[expect(clippy::disallowed_methods, reason = "it is no part of a node")]
-fn talk(config: &Config, listener: TcpListener) -> String {
+fn start_chat_server(config: &Config, listener: TcpListener) -> String {
     let settings = chat::settings(config);
     let (tell, told) = mpsc::channel();
     std::thread::spawn(move || {
@@ -161,14 +161,14 @@ fn talk(config: &Config, listener: TcpListener) -> String {
     told.recv().unwrap_or_else(|_| "no address: the log tells why".into())
 }
 
-fn temporary_folder() -> Result<TempDir> {
+fn temporary_dir() -> Result<TempDir> {
     tempfile::Builder::new().prefix("quorate-").tempdir().map_err(|cause| {
         Error::Io("cannot make a temporary folder (choose one with --data DIR)".to_owned(), cause)
     })
 }
 
-/// What a person who has just started a cluster wants to know.
-fn banner(config: &Config, took: u64, stays: bool) -> String {
+/// Returns the startup banner: node addresses, example commands and the durability guarantee.
+fn banner(config: &Config, took: u64, is_persistent: bool) -> String {
     let nodes = config.nodes();
     let mut text =
         format!("Quorate {}: {} nodes ready after {took} ms\n\n", super::VERSION, nodes.len());
@@ -196,13 +196,13 @@ fn banner(config: &Config, took: u64, stays: bool) -> String {
         port(1),
         port(2),
         port(0),
-        promise(config, stays)
+        describe_durability(config, is_persistent)
     );
     text
 }
 
-/// What an acknowledged write has survived, and where it is.
-fn promise(config: &Config, stays: bool) -> String {
+/// Describes the durability of acknowledged writes and the location of the data.
+fn describe_durability(config: &Config, is_persistent: bool) -> String {
     let class = config.classes()[0];
     let done = match (class.durability, class.replicas) {
         (Durability::None, _) => {
@@ -219,7 +219,7 @@ fn promise(config: &Config, stays: bool) -> String {
         true => "\nTable 2 (carts) is eventual: every node takes writes, whatever is broken.",
         false => "",
     };
-    let place = match stays {
+    let place = match is_persistent {
         true => format!("Data is in {} and stays.", config.data.display()),
         false => "Data is in a temporary folder and gone when this process ends; keep it with\n\
                   --data DIR."
@@ -244,12 +244,12 @@ mod tests {
     }
 
     #[test]
-    fn the_banner_says_what_is_promised_and_where_it_is() {
-        let said = |replicas, durability, stays| {
+    fn banner_states_durability_and_data_location() {
+        let said = |replicas, durability, is_persistent| {
             let config = Config::local(3, 7000).unwrap();
             let mut config = config.with_class(Some(replicas), Some(durability)).unwrap();
             config.data = "here".into();
-            promise(&config, stays)
+            describe_durability(&config, is_persistent)
         };
         assert_eq!(
             said(3, Durability::Sync, true),
@@ -278,7 +278,7 @@ mod tests {
     #[test]
     fn all_tables_are_strong_and_durable_by_default() {
         for nodes in ["1", "2", "3", "4"] {
-            let options = Local::try_parse_from(["local", "--nodes", nodes]).unwrap();
+            let options = LocalOptions::try_parse_from(["local", "--nodes", nodes]).unwrap();
             let config = configure(&options, options.eventual).unwrap();
             let [class] = config.classes() else { panic!("{:?}", config.classes()) };
             assert!(!class.is_eventual() && class.durability == Durability::Sync);
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn options_are_read() {
-        let read = |args: &[&str]| Local::try_parse_from([&["local"], args].concat());
+        let read = |args: &[&str]| LocalOptions::try_parse_from([&["local"], args].concat());
         let options = read(&["--data", "d", "--replicas", "1", "--durability", "none"]).unwrap();
         assert_eq!(options.data, Some(PathBuf::from("d")));
         assert_eq!((options.replicas, options.durability), (Some(1), Some(Durability::None)));
@@ -298,8 +298,8 @@ mod tests {
     }
 
     #[test]
-    fn the_temporary_folder_goes_with_its_owner() {
-        let folder = temporary_folder().unwrap();
+    fn temporary_dir_is_deleted_on_drop() {
+        let folder = temporary_dir().unwrap();
         let path = folder.path().to_owned();
         assert!(path.is_dir());
         drop(folder);

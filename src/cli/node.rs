@@ -1,39 +1,39 @@
 //! `--role node`: one node of a cluster, in the foreground.
 
-use super::run::{LOST, run as run_nodes};
+use super::run::{LOST_DATA_ADVICE, run as run_nodes};
 use super::{descriptors, protection};
 use crate::actors::node;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use log::LevelFilter;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::NodeId;
-use quorate_config::{ARBITERS_MAX, Config};
+use quorate_config::{Config, WORKER_THREADS_MAX};
 use quorate_sys::clock::wall_clock;
 use quorate_tools::output;
 use quorate_tools::output::report;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// One node of the cluster that a cluster.yaml describes, in the foreground
+/// Run one node of the cluster described by cluster.yaml, in the foreground
 #[derive(Debug, Parser)]
 #[command(name = "quorate --role node", disable_version_flag = true)]
-struct One {
-    /// Which of the file's nodes
+struct NodeOptions {
+    /// ID of this node in the configuration file
     #[arg(long, required_unless_present = "check")]
     id: Option<u16>,
-    /// The cluster's file, the same on all nodes
+    /// Cluster configuration file, identical on all nodes
     #[arg(long, default_value = "cluster.yaml", value_name = "FILE")]
     config: PathBuf,
-    /// Keep the data here, in DIR/node-ID, instead of where the file says
+    /// Store data in DIR/node-ID; overrides the configuration file
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Validate the file and exit; with --id, also that node's certificates, ports and data directory
     #[arg(long)]
     check: bool,
-    /// Threads that serve, instead of what the file says
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=ARBITERS_MAX as i64))]
+    /// Number of worker threads; overrides the configuration file
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=WORKER_THREADS_MAX as i64))]
     arbiters: Option<u16>,
-    /// How much to log, instead of what the file says: off, error, warn, info, debug, trace
+    /// Log level: off, error, warn, info, debug, trace; overrides the configuration file
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<LevelFilter>,
     /// Drop keys that cannot be read from a snapshot, instead of exiting; each one is logged
@@ -41,29 +41,29 @@ struct One {
     skip_unreadable_keys: bool,
 }
 
-/// The role's options.
+/// Returns the role's command-line definition.
 pub(crate) fn command() -> clap::Command {
-    One::command()
+    NodeOptions::command()
 }
 
-/// Runs the role.
+/// Runs the node until it is stopped, and returns the exit code.
 pub(crate) fn run(matches: &ArgMatches) -> ExitCode {
-    let options = match One::from_arg_matches(matches) {
+    let options = match NodeOptions::from_arg_matches(matches) {
         Ok(options) => options,
         Err(error) => error.exit(),
     };
     match serve(&options) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error @ Error::Listen(_)) => {
+        Err(error @ Error::ListenError(_)) => {
             let file = options.config.display();
             report(&error, &format!("; choose another in {file}"))
         }
-        Err(error @ Error::Corrupt(_)) => report(&error, LOST),
+        Err(error @ Error::Corrupt(_)) => report(&error, LOST_DATA_ADVICE),
         Err(error) => report(&error, ""),
     }
 }
 
-fn serve(options: &One) -> Result<()> {
+fn serve(options: &NodeOptions) -> Result<()> {
     let mut config = Config::load(&options.config)?;
     if let Some(id) = options.id
         && config.node(NodeId(id)).is_none()
@@ -88,19 +88,19 @@ fn serve(options: &One) -> Result<()> {
     let level = options.log_level.unwrap_or(config.log_level);
     quorate_logging::init(level, wall_clock).map_err(Error::Arguments)?;
     run_nodes(config, &[id], |_, took| {
-        // The cluster is formed. Whether a majority is there shows only once partitions are led.
+        // The cluster has formed, but a quorum is only certain once the partitions have leaders.
         log::info!(target: "node", "node {id} is ready after {took} ms, serves what has a leader");
     })
 }
 
 /// Implements `--check`. With `--id`, it runs the checks of that node's startup.
-fn check(options: &One, mut config: Config) -> Result<()> {
+fn check(options: &NodeOptions, mut config: Config) -> Result<()> {
     let verdict = match options.id.and_then(|id| config.node(NodeId(id))).cloned() {
         Some(own) => {
             protection::read(&config, &own)?;
-            descriptors::fit(&mut config, 1)?;
+            descriptors::fit_limits(&mut config, 1)?;
             actix_rt::System::new().block_on(node::check(&config, &own))?;
-            check_writable(&config.data_of(own.id))?;
+            check_writable(&config.data_dir(own.id))?;
             format!("valid for node {} on this machine", own.id)
         }
         None => {
@@ -109,12 +109,12 @@ fn check(options: &One, mut config: Config) -> Result<()> {
             "valid; add --id to check a node's certificates, ports and data directory".to_owned()
         }
     };
-    config.security.warnings().iter().for_each(|warning| output::complain(warning));
+    config.security.warnings().iter().for_each(|warning| output::print_error(warning));
     let (file, nodes) = (options.config.display(), config.nodes().len());
     let (cluster, partitions) = (config.cluster(), config.partitions());
     let sizes = format!("{nodes} nodes, {partitions} partitions");
     output::print_line(&format!("{file}: cluster '{cluster}', {sizes}: {verdict}"))
-        .map_err(|cause| Error::Io(output::NOT_WRITTEN.into(), cause))
+        .map_err(|cause| Error::Io(output::WRITE_FAILED.into(), cause))
 }
 
 /// Checks that files can be created in `dir`, or in its nearest ancestor if it does not exist yet.

@@ -1,6 +1,7 @@
-//! Reads a node's users, certificates and secrets: when it starts, and the last two again at SIGHUP.
+//! Loads a node's users, certificates and secrets at startup. Certificates and secrets are reloaded
+//! on SIGHUP.
 
-use crate::actors::node::Protection;
+use crate::actors::node::NodeSecurity;
 use crate::net::credentials::Credentials;
 use quorate_acl::password::PasswordHash;
 use quorate_base::error::{Error, Result};
@@ -12,24 +13,28 @@ use quorate_transport::tls::{Authorities, Identity, TlsClient, TlsServer};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// So many days before a certificate expires, the log says so.
+/// The node logs a warning when its certificate expires in fewer than this many days.
 const WARNING_DAYS: i64 = 30;
 
-/// Gives a running node new credentials.
+/// A handle for replacing the credentials of a running node.
 pub(super) struct Reloader {
     node: Node,
     credentials: watch::Sender<Arc<Credentials>>,
 }
 
-/// Reads all of it, and refuses a node that would be open to its network.
-pub(super) fn read(config: &Config, node: &Node) -> Result<(Protection, Reloader)> {
+/// Loads the node's users and credentials. Fails if the node would be exposed to the network
+/// without protection.
+pub(super) fn read(config: &Config, node: &Node) -> Result<(NodeSecurity, Reloader)> {
     if config.security.is_on() {
         forbid_core_dumps();
     }
     let declared = config.security.users()?;
     config.check_protection(node, &declared)?;
     let (sender, credentials) = watch::channel(Arc::new(credentials(config, node)?));
-    Ok((Protection { declared, credentials }, Reloader { node: node.clone(), credentials: sender }))
+    Ok((
+        NodeSecurity { declared, credentials },
+        Reloader { node: node.clone(), credentials: sender },
+    ))
 }
 
 impl Reloader {
@@ -42,7 +47,8 @@ impl Reloader {
         }
     }
 
-    /// Reads the same files again. If any of them is wrong, nothing changes.
+    /// Reloads the credentials from the same files. If any file is invalid, the old credentials
+    /// stay in use.
     pub(super) fn reload(&self, config: &Config) -> Result<()> {
         self.credentials.send_replace(Arc::new(credentials(config, &self.node)?));
         Ok(())
@@ -54,7 +60,7 @@ fn credentials(config: &Config, node: &Node) -> Result<Credentials> {
     let key = |secret: &Option<Secret>, field| {
         secret.as_ref().map(|secret| secret.read_key(field)).transpose()
     };
-    let tls = security.tls.as_ref().map(|tls| certified(tls, node)).transpose();
+    let tls = security.tls.as_ref().map(|tls| tls_credentials(tls, node)).transpose();
     let advised =
         |why| Error::Config(format!("tls: {why}; `quorate --role certs DIR` makes certificates"));
     Ok(Credentials {
@@ -65,14 +71,14 @@ fn credentials(config: &Config, node: &Node) -> Result<Credentials> {
     })
 }
 
-fn certified(tls: &Tls, node: &Node) -> Result<Credentials, String> {
+fn tls_credentials(tls: &Tls, node: &Node) -> Result<Credentials, String> {
     let [certificate, key] = tls.identity(node.id);
     let (authorities, own) = (Authorities::read(&tls.ca)?, Identity::read(&certificate, &key)?);
     own.check(&authorities, &node.host, tls.peers)?;
     let server = |needs_certificate| TlsServer::new(&own, &authorities, needs_certificate);
     Ok(Credentials {
         clients: Some(server(tls.client_certificates)?),
-        // The health endpoints are public.
+        // HTTP does not require a client certificate, because the health endpoints are public.
         http: tls.http.then_some(server(false)?),
         peers: tls.peers.then_some((server(true)?, TlsClient::new(Some(&own), &authorities)?)),
         expires: own.expires(),

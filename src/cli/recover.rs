@@ -1,18 +1,17 @@
-//! `admin recover`: a way out of a lost majority.
+//! `admin recover`: unsafe recovery after the permanent loss of a quorum.
 //!
-//! It works on the data directory of a node that does not run, and asks no other node: the nodes
-//! that could be asked are lost.
+//! The command modifies the data directory of a stopped node. It does not contact any other node.
 
-use crate::actors::recovery::{self, Alone};
-use crate::cli::run::boot;
+use crate::actors::recovery::{self, ForcedReplica};
+use crate::cli::run::boot_id;
 use quorate_base::ids::NodeId;
 use quorate_config::Config;
 use quorate_sys::clock::wall_clock;
 use std::io::Write;
 use std::path::Path;
 
-/// What it costs, said before it is done and after.
-const COST: &str = "\
+/// The data loss warning, printed both by a dry run and after a recovery.
+const DATA_LOSS_WARNING: &str = "\
 What the lost nodes acknowledged and this node does not hold is lost for good, and a transaction
 over several partitions may be there in part. The lost nodes must never start again with the data
 they had: start them with empty data directories, and they rejoin as new replicas. The same goes for
@@ -20,8 +19,8 @@ other nodes with copies of these partitions: of several, choose the one whose la
 whose last entry, is the latest, and recover that one only.
 ";
 
-/// Says which partitions of a stopped node have lost their majority, and, if that was accepted, has
-/// the copies there be the only ones that count.
+/// Prints the partitions of a stopped node that have no quorum without the `lost` nodes. If
+/// `accepted` is set, also makes this node's replica the only voter of each of these partitions.
 pub(crate) fn go_on_alone(
     file: &Path,
     id: u16,
@@ -38,15 +37,16 @@ pub(crate) fn go_on_alone(
     if lost.contains(&node) {
         return Err(format!("node {node} cannot go on and be lost"));
     }
-    // Opening makes a directory where there is none.
-    let path = config.data_of(node);
+    // Check first, because opening a missing data directory would create it.
+    let path = config.data_dir(node);
     if !path.join("identity").is_file() {
         return Err(format!("{} holds no data of node {node}", path.display()));
     }
-    let alone = recovery::go_on_alone(&config, node, &lost, &boot(), wall_clock(), accepted)
-        .map_err(|error| error.to_string())?;
-    let text = tell(node, &lost, &alone, accepted);
-    // It is done, whether or not this is still read.
+    let alone =
+        recovery::force_new_cluster(&config, node, &lost, &boot_id(), wall_clock(), accepted)
+            .map_err(|error| error.to_string())?;
+    let text = format_report(node, &lost, &alone, accepted);
+    // The work is already done, so a failure to print is not an error.
     let _ = std::io::stdout().write_all(text.as_bytes());
     match alone.is_empty() || accepted {
         true => Ok(()),
@@ -54,7 +54,7 @@ pub(crate) fn go_on_alone(
     }
 }
 
-fn tell(node: NodeId, lost: &[NodeId], alone: &[Alone], accepted: bool) -> String {
+fn format_report(node: NodeId, lost: &[NodeId], alone: &[ForcedReplica], accepted: bool) -> String {
     let lost: Vec<String> = lost.iter().map(ToString::to_string).collect();
     let lost = lost.join(", ");
     if alone.is_empty() {
@@ -68,7 +68,7 @@ fn tell(node: NodeId, lost: &[NodeId], alone: &[Alone], accepted: bool) -> Strin
             format!("without nodes {lost}, these partitions of node {node} have no majority:\n")
         }
     };
-    for Alone { id, survivor } in alone {
+    for ForcedReplica { id, survivor } in alone {
         let others: Vec<String> = survivor.others.iter().map(ToString::to_string).collect();
         let (index, term) = survivor.last;
         text += &format!(
@@ -76,5 +76,5 @@ fn tell(node: NodeId, lost: &[NodeId], alone: &[Alone], accepted: bool) -> Strin
             others.join(", ")
         );
     }
-    text + COST
+    text + DATA_LOSS_WARNING
 }

@@ -1,8 +1,9 @@
-//! Runs nodes until they are told to stop: the one place that makes arbiters.
+//! Runs nodes until the process receives a stop signal. All node threads (actix arbiters) are
+//! created here.
 
 use super::protection::{self, Reloader};
 use super::{descriptors, failpoint, supervisor};
-use crate::actors::node::{Arbiters, Birth, Node, Protection, start};
+use crate::actors::node::{Node, NodeEnv, NodeSecurity, ThreadLayout, start};
 use crate::metrics::Usage;
 use actix_rt::{Arbiter, System};
 use futures::future::join_all;
@@ -20,27 +21,28 @@ use tokio::time::timeout;
 /// acknowledged write. The limit is below Kubernetes' default grace period of 30 s.
 const STOP_MAX: Duration = Duration::from_secs(15);
 
-/// What this process takes of the machine; none where there is no Linux to tell it.
+/// Returns the memory and CPU usage of this process, or `None` if Linux's `/proc` is unavailable.
 fn usage() -> Option<Usage> {
-    /// The kernel tells times in ticks of a hundredth of a second, whatever its own clock does.
+    /// Ticks per second in `/proc/self/stat`, regardless of the kernel's internal timer frequency.
     const TICKS: f64 = 100.0;
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kibibytes: u64 = resident.trim().strip_suffix(" kB")?.trim().parse().ok()?;
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // The second field, a name in brackets, may hold anything: count from its end.
+    // The second field is the process name in parentheses and may contain any character, so count
+    // fields from its end.
     let (_, fields) = stat.rsplit_once(')')?;
     let mut times = fields.split_whitespace().skip(11).map(str::parse::<f64>);
     let (own, kernel) = (times.next()?.ok()?, times.next()?.ok()?);
     Some(Usage {
         resident: kibibytes * 1024,
         kernel_seconds: kernel / TICKS,
-        own_seconds: own / TICKS,
+        user_seconds: own / TICKS,
     })
 }
 
-/// Runs these nodes of a cluster in this process until SIGINT or SIGTERM. `ready` is called once
-/// all of them serve, with the milliseconds that took.
+/// Runs the given nodes in this process until SIGINT or SIGTERM. Calls `ready` with the startup
+/// time in milliseconds once all of them are serving.
 pub(crate) fn run(
     mut config: Config,
     nodes: &[NodeId],
@@ -50,27 +52,29 @@ pub(crate) fn run(
     let (protections, reloaders): (Vec<_>, Vec<_>) =
         own.map(|node| protection::read(&config, node)).collect::<Result<_>>()?;
     config.security.warnings().iter().for_each(|warning| log::warn!(target: "node", "{warning}"));
-    // Before the first thread: each needs some.
-    descriptors::fit(&mut config, nodes.len())?;
+    // Raise the limit before starting any thread, because each thread's runtime needs descriptors.
+    descriptors::fit_limits(&mut config, nodes.len())?;
     let config = Arc::new(config);
     let started = wall_clock();
     System::new().block_on(async {
-        // From here on a signal is heard, even while the nodes read their disks.
-        let mut stopping = std::pin::pin!(told_to_stop()?);
-        // Without a file there is nothing to read again, and SIGHUP says that the terminal has gone.
+        // Install the signal handlers first, so that signals are caught while the nodes recover
+        // from disk.
+        let mut stopping = std::pin::pin!(stop_signal()?);
+        // Without a configuration file there is nothing to reload, and SIGHUP keeps its default
+        // meaning: the terminal has closed.
         if config.file.is_some() {
             actix_rt::spawn(reload(listen(SignalKind::hangup())?, config.clone(), reloaders));
         }
         let mut arbiters = Vec::new();
         let mut running = Vec::new();
-        let others_go_on = nodes.len() < config.nodes().len();
+        let others_keep_running = nodes.len() < config.nodes().len();
         let served = async {
             for (&id, protection) in nodes.iter().zip(protections) {
                 running.push(launch(config.clone(), id, protection, started, &mut arbiters).await?);
             }
             Ok(())
         };
-        // A node may wait long for room on its disk.
+        // Startup must be interruptible, because a node may wait a long time for free disk space.
         let served = tokio::select! {
             biased;
             () = &mut stopping => None,
@@ -79,43 +83,44 @@ pub(crate) fn run(
         match served {
             Some(Ok(())) => {}
             Some(Err(error)) => {
-                stop(running, others_go_on).await;
+                stop(running, others_keep_running).await;
                 return Err(error);
             }
             None => {
-                stop(running, others_go_on).await;
+                stop(running, others_keep_running).await;
                 return Ok(());
             }
         }
-        // Not only once the cluster is formed: its nodes may be started one after the other.
+        // Report readiness before the cluster forms, because its nodes may be started one at a
+        // time.
         supervisor::notify("READY=1\nSTATUS=waiting for the other nodes");
         let formed: Vec<oneshot::Receiver<()>> = running.iter_mut().map(Running::formed).collect();
         let serving = async {
             for formed in formed {
-                // The node tells, or is gone and tells by that.
+                // An error means that the node has stopped, which also ends the wait.
                 let _ = formed.await;
             }
         };
         tokio::select! {
             biased;
             () = &mut stopping => {
-                stop(running, others_go_on).await;
+                stop(running, others_keep_running).await;
                 return Ok(());
             }
             () = serving => ready(&config, wall_clock().0.saturating_sub(started.0)),
         }
         supervisor::notify("STATUS=serving");
         stopping.await;
-        stop(running, others_go_on).await;
+        stop(running, others_keep_running).await;
         Ok(())
     })
 }
 
-/// A node on its arbiters, as the main thread holds it.
+/// The main thread's handle to a running node.
 struct Running {
     id: NodeId,
     formed: Option<oneshot::Receiver<()>>,
-    /// Says whether other nodes of the cluster go on.
+    /// Stops the node. The value is whether other nodes of the cluster keep running.
     stop: oneshot::Sender<bool>,
     stopped: oneshot::Receiver<()>,
 }
@@ -126,11 +131,11 @@ impl Running {
     }
 }
 
-/// Starts a node on arbiters of its own.
+/// Starts a node on its own threads.
 async fn launch(
     config: Arc<Config>,
     id: NodeId,
-    protection: Protection,
+    protection: NodeSecurity,
     started: Millis,
     arbiters: &mut Vec<Arbiter>,
 ) -> Result<Running> {
@@ -144,35 +149,35 @@ async fn launch(
     for handle in [&log, &archive, &control] {
         handle.spawn_fn(move || quorate_logging::set_node(id));
     }
-    let birth = Birth {
+    let birth = NodeEnv {
         clock: clocks,
         usage,
         started,
-        boot,
-        stop: give_up,
+        boot: boot_id,
+        stop: exit_fatally,
         failpoint: failpoint::armed()?,
     };
-    let (tell_begun, begun) = oneshot::channel();
-    let (stop, told_to_stop) = oneshot::channel();
-    let (tell_stopped, stopped) = oneshot::channel();
-    let on = Arbiters::On { buckets: handles.clone(), log, archive, control };
+    let (started_sender, begun) = oneshot::channel();
+    let (stop, stop_signal) = oneshot::channel();
+    let (stopped_sender, stopped) = oneshot::channel();
+    let on = ThreadLayout::Dedicated { buckets: handles.clone(), log, archive, control };
     let lost = || Error::Io("starting a node".into(), std::io::Error::other("its thread ended"));
     let Some(first) = handles.first() else { return Err(lost()) };
     first.spawn(async move {
         let mut node: Node = match start(config, id, on, birth, protection).await {
             Ok(node) => node,
             Err(error) => {
-                // The main thread waits for this.
-                let _ = tell_begun.send(Err(error));
+                // The main thread is waiting on the receiver.
+                let _ = started_sender.send(Err(error));
                 return;
             }
         };
         let formed = node.take_formed();
-        let _ = tell_begun.send(Ok(formed));
-        // Dropping the sender says stop as well.
-        let others_go_on = told_to_stop.await.unwrap_or_default();
-        node.stop(others_go_on).await;
-        let _ = tell_stopped.send(());
+        let _ = started_sender.send(Ok(formed));
+        // Dropping the sender also stops the node.
+        let others_keep_running = stop_signal.await.unwrap_or_default();
+        node.stop(others_keep_running).await;
+        let _ = stopped_sender.send(());
     });
     arbiters.extend(own);
     arbiters.extend(apart);
@@ -180,41 +185,43 @@ async fn launch(
     Ok(Running { id, formed, stop, stopped })
 }
 
-/// Which boot of the machine this is: what was not synced is lost with it.
-pub(super) fn boot() -> String {
-    // Elsewhere than on Linux every start counts as one after a power cut.
+/// Returns the machine's boot ID. If the ID has changed since the last run, unsynced writes may
+/// have been lost.
+pub(super) fn boot_id() -> String {
+    // Only Linux has a boot ID. On other systems, every start is treated as following a power loss.
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
 }
 
-/// What to do about data that was damaged or is missing.
-pub(crate) const LOST: &str = "; put it back as it was, or move the node's data directory away and start it \
+/// The advice appended to errors about corrupt or missing data.
+pub(crate) const LOST_DATA_ADVICE: &str = "; put it back as it was, or move the node's data directory away and start it \
                         again: it then learns from the other nodes, under a new name";
 
-/// Ends the process: a node that cannot write its log has nothing more to promise.
-fn give_up(why: &str) {
+/// Exits the process. A node that cannot write its WAL cannot guarantee durability.
+fn exit_fatally(why: &str) {
     log::error!(target: "node", "{why}; stopping");
-    quorate_logging::last(&format!("quorate: {why}; stopping"));
+    quorate_logging::log_final_line(&format!("quorate: {why}; stopping"));
     std::process::exit(1);
 }
 
-async fn stop(running: Vec<Running>, others_go_on: bool) {
+async fn stop(running: Vec<Running>, others_keep_running: bool) {
     supervisor::notify("STOPPING=1");
     let mut waiting = Vec::new();
     for Running { id, stop, stopped, .. } in running {
         log::info!(target: "node", "stopping node {id}");
-        // A node that is gone has stopped.
-        let _ = stop.send(others_go_on);
+        // The send fails only if the node has already stopped.
+        let _ = stop.send(others_keep_running);
         waiting.push(stopped);
     }
     if timeout(STOP_MAX, join_all(waiting)).await.is_err() {
-        give_up(&format!(
+        exit_fatally(&format!(
             "a long command or a hung disk has delayed the shutdown for {} s",
             STOP_MAX.as_secs()
         ));
     }
 }
 
-/// At each SIGHUP: reads certificates and secrets again, and takes the log level if the file has a new one.
+/// Reloads certificates and secrets on each SIGHUP, and applies the log level if it has changed in
+/// the configuration file. Also checks certificate expiry once a day.
 async fn reload(mut hangups: Signal, config: Arc<Config>, reloaders: Vec<Reloader>) {
     let mut level = config.log_level;
     while let Some(file) = &config.file {
@@ -250,8 +257,9 @@ fn listen(kind: SignalKind) -> Result<Signal> {
     signal(kind).map_err(|error| Error::Io("listening for signals".into(), error))
 }
 
-/// Listens for SIGINT and SIGTERM at once; what it returns waits for one.
-fn told_to_stop() -> Result<impl Future<Output = ()>> {
+/// Installs the SIGINT and SIGTERM handlers immediately, and returns a future that completes on
+/// either signal.
+fn stop_signal() -> Result<impl Future<Output = ()>> {
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
     Ok(async move {

@@ -1,10 +1,10 @@
-//! What systemd is told, where it has started the process (sd_notify(3)).
+//! Status notifications for systemd, if it started the process. See sd_notify(3).
 
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Sends lines such as `READY=1`.
+/// Sends state lines such as `READY=1` to systemd.
 pub(super) fn notify(state: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let sent = UnixDatagram::unbound().and_then(|own| {

@@ -1,4 +1,5 @@
-//! What a node proves itself with and asks of others, and the proofs that come before a node's first packet.
+//! A node's certificates and secrets, and the authentication handshake that precedes the first
+//! packet between two nodes.
 
 use super::listen::TcpStream;
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
@@ -12,30 +13,30 @@ use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 
-/// A node's certificates and secrets, as they were last read. A port without any is open.
+/// A node's most recently loaded certificates and secrets. A port without any is unprotected.
 #[derive(Debug, Default)]
 pub struct Credentials {
-    /// TLS for clients.
+    /// The TLS configuration of the client port.
     pub clients: Option<TlsServer>,
-    /// TLS for HTTP.
+    /// The TLS configuration of the HTTP port.
     pub http: Option<TlsServer>,
-    /// Mutual TLS between nodes.
+    /// The mutual TLS configuration for accepting and dialling peer connections.
     pub peers: Option<(TlsServer, TlsClient)>,
-    /// What all nodes know.
+    /// The secret shared by all nodes of the cluster.
     pub secret: Option<ClusterSecret>,
-    /// The bearer token of HTTP.
+    /// The hash of the HTTP bearer token.
     pub token: Option<PasswordHash>,
-    /// When the node's certificate expires, in seconds since 1970.
+    /// The expiry time of the node's certificate, in seconds since the Unix epoch.
     pub expires: Option<i64>,
 }
 
-/// Where new credentials arrive. A connection keeps those that it began with.
+/// A channel that holds the latest credentials. A reload does not affect established connections.
 pub type LatestCredentials = watch::Receiver<Arc<Credentials>>;
 
-/// Bytes that cannot be foreseen.
+/// Returns cryptographically secure random bytes.
 ///
 /// # Errors
-/// When the machine has none.
+/// Fails if the operating system's random source is unavailable.
 pub fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     SystemRandom::new()
@@ -45,10 +46,11 @@ pub fn random<const N: usize>() -> io::Result<[u8; N]> {
 }
 
 impl Credentials {
-    /// Makes sure that this node has reached node `to` at `host`, and proves that it belongs to the cluster.
+    /// Authenticates an outgoing peer connection: verifies that the remote end is node `to` at
+    /// `host`, and proves that this node belongs to the cluster.
     ///
     /// # Errors
-    /// When a proof fails on either side.
+    /// Fails if either side cannot authenticate.
     pub async fn dial_node(&self, socket: TcpStream, host: &str, to: NodeId) -> io::Result<Stream> {
         let stream = match &self.peers {
             Some((_, client)) => client.connect(host, socket).await?,
@@ -57,10 +59,10 @@ impl Credentials {
         self.challenge(stream, ChallengeSide::Dialler, to).await
     }
 
-    /// The same on node `own`, which was dialled.
+    /// Authenticates an incoming peer connection. `own` is the ID of this node.
     ///
     /// # Errors
-    /// When a proof fails on either side.
+    /// Fails if either side cannot authenticate.
     pub async fn accept_node(&self, socket: TcpStream, own: NodeId) -> io::Result<Stream> {
         socket.set_nodelay(true)?;
         let stream = match &self.peers {
@@ -77,20 +79,21 @@ impl Credentials {
         listener: NodeId,
     ) -> io::Result<Stream> {
         let Some(secret) = &self.secret else { return Ok(stream) };
-        // A relay that has a certificate cannot pass proofs from one connection to another.
+        // Bind the proofs to the TLS session, so that a man in the middle with a valid certificate
+        // cannot relay them to another connection.
         let bound = stream.channel_binding()?.map(|binding| secret.bound_to(&binding));
         let secret = bound.as_ref().unwrap_or(secret);
-        let (mut challenge, mut said) = Challenge::begin(secret, side, listener, random()?);
+        let (mut challenge, mut outgoing) = Challenge::begin(secret, side, listener, random()?);
         loop {
-            stream.io().write_all(&said).await?;
+            stream.io().write_all(&outgoing).await?;
             stream.io().flush().await?;
-            let Some(length) = challenge.awaits() else { return Ok(stream) };
-            let mut heard = vec![0; length];
-            let answer = match stream.io().read_exact(&mut heard).await {
-                Ok(_) => challenge.hear(&heard),
+            let Some(length) = challenge.bytes_needed() else { return Ok(stream) };
+            let mut incoming = vec![0; length];
+            let answer = match stream.io().read_exact(&mut incoming).await {
+                Ok(_) => challenge.receive(&incoming),
                 Err(_) => Err("it broke off the challenge: do both nodes have the same `secret`?"),
             };
-            said = answer.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
+            outgoing = answer.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
         }
     }
 }

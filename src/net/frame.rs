@@ -1,126 +1,132 @@
-//! Frames between nodes: a length of four bytes, little-endian, then as many bytes of MessagePack.
+//! Framing of the peer protocol. A frame is a four-byte little-endian length followed by that many
+//! bytes of MessagePack.
 //!
-//! Frames are appended to one buffer and leave in one write; what arrives is cut into frames
-//! without copying.
+//! Outgoing frames are appended to one buffer and sent in a single write. Incoming bytes are split
+//! into frames without copying.
 
 use quorate_wire::Packet;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
-/// Bytes of one frame at most: the longest value, its key and what is around them.
+/// The maximum size of a frame, in bytes. It fits the largest value with its key and envelope.
 pub const FRAME_BYTES_MAX: usize = 1 << 30;
 
 const LENGTH_BYTES: usize = 4;
 
-/// Bytes of a packet that leave at once where others may go between its pieces.
+/// The size in bytes of the chunks into which a large packet is split. Other packets may be sent
+/// between chunks.
 pub const PIECE_BYTES: usize = 256 << 10;
 
-/// Bytes of a packet that comes in pieces, and of all such packets that a stream has brought in part.
+/// The maximum size in bytes of one chunked packet, and of all partially received packets on a
+/// connection together.
 pub const PIECES_BYTES_MAX: usize = 3 << 30;
 
-/// Packets that leave in pieces, so that what else is said waits for one piece at most.
+/// The send queue for chunked packets. Chunking ensures that other traffic waits for at most one
+/// chunk.
 ///
-/// Batches and replies have each a piece in its turn: a long one does not hold up a short one. What
-/// has to arrive in order has one turn for all of it.
+/// Batches and replies are sent round-robin, one chunk each, so a long packet does not delay a
+/// short one. Packets that must arrive in order form a separate FIFO queue, which alternates with
+/// the round-robin queue.
 #[derive(Debug, Default)]
 pub struct Outgoing {
-    packets: VecDeque<Parcel>,
-    ordered: VecDeque<Parcel>,
-    /// The ordered ones were the last to have a piece sent.
+    packets: VecDeque<ChunkedPacket>,
+    ordered: VecDeque<ChunkedPacket>,
+    /// Whether the last chunk came from the ordered queue.
     ordered_had_turn: bool,
     next: u64,
-    waiting: usize,
+    queued_bytes: usize,
 }
 
 #[derive(Debug)]
-struct Parcel {
+struct ChunkedPacket {
     number: u64,
     bytes: Vec<u8>,
     sent: usize,
 }
 
 impl Outgoing {
-    /// Takes a packet of so many bytes at most.
+    /// Queues a packet that may be reordered with other packets.
     ///
     /// # Errors
-    /// When it is longer.
+    /// Fails if the encoded packet is longer than `max` bytes.
     pub fn push(&mut self, packet: &Packet, max: usize) -> Result<(), FrameError> {
-        let parcel = self.parcel(packet, max)?;
-        self.packets.push_back(parcel);
+        let chunked = self.chunked(packet, max)?;
+        self.packets.push_back(chunked);
         Ok(())
     }
 
-    /// Takes a packet that is to arrive after those taken so before. While there are any
-    /// ([`Outgoing::is_in_order`]), whatever is to arrive after them has to come here too.
+    /// Queues a packet to arrive after all earlier ordered packets. While ordered packets are
+    /// pending ([`Outgoing::has_ordered`]), the caller must also queue here every packet that has
+    /// to arrive after them.
     ///
     /// # Errors
-    /// When it is longer than [`FRAME_BYTES_MAX`].
+    /// Fails if the encoded packet is longer than [`FRAME_BYTES_MAX`].
     pub fn push_in_order(&mut self, packet: &Packet) -> Result<(), FrameError> {
-        let parcel = self.parcel(packet, FRAME_BYTES_MAX)?;
-        self.ordered.push_back(parcel);
+        let chunked = self.chunked(packet, FRAME_BYTES_MAX)?;
+        self.ordered.push_back(chunked);
         Ok(())
     }
 
-    /// The same for a packet that is the last frame in `out`, which begins at `begun`.
-    pub fn move_in_order(&mut self, out: &mut Vec<u8>, begun: usize) {
-        let bytes = out.split_off(begun + LENGTH_BYTES);
-        out.truncate(begun);
-        let parcel = self.encoded(bytes);
-        self.ordered.push_back(parcel);
+    /// Moves the last frame of `out`, which starts at offset `start`, to the ordered queue.
+    pub fn move_in_order(&mut self, out: &mut Vec<u8>, start: usize) {
+        let bytes = out.split_off(start + LENGTH_BYTES);
+        out.truncate(start);
+        let chunked = self.encoded(bytes);
+        self.ordered.push_back(chunked);
     }
 
-    /// Whether packets wait that are to arrive in order.
-    pub fn is_in_order(&self) -> bool {
+    /// Returns whether any ordered packets are pending.
+    pub fn has_ordered(&self) -> bool {
         !self.ordered.is_empty()
     }
 
-    fn parcel(&mut self, packet: &Packet, max: usize) -> Result<Parcel, FrameError> {
+    fn chunked(&mut self, packet: &Packet, max: usize) -> Result<ChunkedPacket, FrameError> {
         let mut bytes = Vec::new();
-        quorate_wire::encode(packet, &mut bytes).map_err(FrameError::Garbled)?;
+        quorate_wire::encode(packet, &mut bytes).map_err(FrameError::Malformed)?;
         if bytes.len() > max {
             return Err(FrameError::TooLong(bytes.len()));
         }
         Ok(self.encoded(bytes))
     }
 
-    fn encoded(&mut self, bytes: Vec<u8>) -> Parcel {
-        self.waiting += bytes.len();
+    fn encoded(&mut self, bytes: Vec<u8>) -> ChunkedPacket {
+        self.queued_bytes += bytes.len();
         let number = self.next;
         self.next += 1;
-        Parcel { number, bytes, sent: 0 }
+        ChunkedPacket { number, bytes, sent: 0 }
     }
 
-    /// Appends the next piece as a frame. False when nothing is left to be sent.
+    /// Appends the next chunk to `out` as a frame. Returns false if nothing is queued.
     ///
     /// # Errors
-    /// When the piece cannot be encoded.
+    /// Fails if the chunk cannot be encoded.
     pub fn pop(&mut self, out: &mut Vec<u8>) -> Result<bool, FrameError> {
         let in_order =
             !self.ordered.is_empty() && (self.packets.is_empty() || !self.ordered_had_turn);
         self.ordered_had_turn = in_order;
         let queue = if in_order { &mut self.ordered } else { &mut self.packets };
-        let Some(mut parcel) = queue.pop_front() else { return Ok(false) };
-        let end = parcel.bytes.len().min(parcel.sent + PIECE_BYTES);
-        let bytes = serde_bytes::ByteBuf::from(&parcel.bytes[parcel.sent..end]);
-        let last = end == parcel.bytes.len();
-        self.waiting -= bytes.len();
-        push(&Packet::Piece { number: parcel.number, bytes, last }, out)?;
-        parcel.sent = end;
+        let Some(mut chunked) = queue.pop_front() else { return Ok(false) };
+        let end = chunked.bytes.len().min(chunked.sent + PIECE_BYTES);
+        let bytes = serde_bytes::ByteBuf::from(&chunked.bytes[chunked.sent..end]);
+        let last = end == chunked.bytes.len();
+        self.queued_bytes -= bytes.len();
+        push(&Packet::Chunk { number: chunked.number, bytes, last }, out)?;
+        chunked.sent = end;
         match (last, in_order) {
             (true, _) => {}
-            (false, true) => self.ordered.push_front(parcel),
-            (false, false) => self.packets.push_back(parcel),
+            (false, true) => self.ordered.push_front(chunked),
+            (false, false) => self.packets.push_back(chunked),
         }
         Ok(true)
     }
 
-    /// Bytes that wait.
-    pub fn waiting(&self) -> usize {
-        self.waiting
+    /// Returns the number of queued bytes.
+    pub fn queued_bytes(&self) -> usize {
+        self.queued_bytes
     }
 }
 
-/// Packets that have come in part.
+/// The reassembly buffers for partially received packets.
 #[derive(Debug, Default)]
 pub struct Incoming {
     packets: BTreeMap<u64, Vec<u8>>,
@@ -128,10 +134,11 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// Takes a piece. Returns the packet whose last one it is.
+    /// Adds a chunk of packet `number`. Returns the packet if this was its last chunk.
     ///
     /// # Errors
-    /// When there is too much, or what has come is no packet: the stream is to be closed.
+    /// Fails if too many bytes are buffered or the packet is invalid. The caller must then close
+    /// the connection.
     pub fn take(
         &mut self,
         number: u64,
@@ -149,15 +156,15 @@ impl Incoming {
         }
         let bytes = self.packets.remove(&number).unwrap_or_default();
         self.bytes -= bytes.len();
-        match quorate_wire::decode(&bytes).map_err(FrameError::Garbled)? {
-            packet if may_come_in_pieces(&packet) => Ok(Some(packet)),
-            _ => Err(FrameError::Garbled("it does not come in pieces".into())),
+        match quorate_wire::decode(&bytes).map_err(FrameError::Malformed)? {
+            packet if may_be_chunked(&packet) => Ok(Some(packet)),
+            _ => Err(FrameError::Malformed("it does not come in pieces".into())),
         }
     }
 }
 
-/// Introductions, and what keeps a link alive, come whole.
-fn may_come_in_pieces(packet: &Packet) -> bool {
+/// Returns whether `packet` may be chunked. Handshake and keepalive packets never are.
+fn may_be_chunked(packet: &Packet) -> bool {
     matches!(
         packet,
         Packet::Execute { .. }
@@ -165,19 +172,19 @@ fn may_come_in_pieces(packet: &Packet) -> bool {
             | Packet::Raft(_)
             | Packet::Partition(..)
             | Packet::Coordinator(_)
-            | Packet::Announced(_)
-            | Packet::Known { .. }
+            | Packet::SubscriptionUpdate(_)
+            | Packet::SubscriptionAck { .. }
             | Packet::Published { .. }
     )
 }
 
-/// Why a stream of frames cannot be read on.
+/// An error in encoding or decoding frames. A connection cannot be read past an invalid frame.
 #[derive(Debug, PartialEq, Eq)]
 pub enum FrameError {
     /// A frame is longer than [`FRAME_BYTES_MAX`].
     TooLong(usize),
-    /// A frame is no packet.
-    Garbled(String),
+    /// A frame does not contain a valid packet.
+    Malformed(String),
 }
 
 impl fmt::Display for FrameError {
@@ -186,21 +193,21 @@ impl fmt::Display for FrameError {
             FrameError::TooLong(bytes) => {
                 write!(f, "a frame of {bytes} bytes, where {FRAME_BYTES_MAX} are allowed")
             }
-            FrameError::Garbled(why) => write!(f, "a frame that is no packet: {why}"),
+            FrameError::Malformed(why) => write!(f, "a frame that is no packet: {why}"),
         }
     }
 }
 
-/// Appends a packet as a frame.
+/// Appends a packet to `out` as a frame.
 ///
 /// # Errors
-/// When the packet is longer than a frame may be; `out` is as before then.
+/// Fails if the packet exceeds the frame size limit. `out` is then unchanged.
 pub fn push(packet: &Packet, out: &mut Vec<u8>) -> Result<(), FrameError> {
     let start = out.len();
     out.extend_from_slice(&[0; LENGTH_BYTES]);
     if let Err(error) = quorate_wire::encode(packet, out) {
         out.truncate(start);
-        return Err(FrameError::Garbled(error));
+        return Err(FrameError::Malformed(error));
     }
     let length = out.len() - start - LENGTH_BYTES;
     if length > FRAME_BYTES_MAX {
@@ -211,10 +218,11 @@ pub fn push(packet: &Packet, out: &mut Vec<u8>) -> Result<(), FrameError> {
     Ok(())
 }
 
-/// Takes the packets of all whole frames at the front of `buffer`, and removes them from it.
+/// Decodes all complete frames at the front of `buffer` into `packets`, and removes them from
+/// `buffer`.
 ///
 /// # Errors
-/// At the first frame that is too long or no packet: the stream is to be closed.
+/// Fails at the first frame that is too long or invalid. The caller must then close the connection.
 pub fn take(buffer: &mut Vec<u8>, packets: &mut Vec<Packet>) -> Result<(), FrameError> {
     let mut rest = buffer.as_slice();
     while let Some((length, after)) = rest.split_first_chunk::<LENGTH_BYTES>() {
@@ -223,7 +231,7 @@ pub fn take(buffer: &mut Vec<u8>, packets: &mut Vec<Packet>) -> Result<(), Frame
             return Err(FrameError::TooLong(length));
         }
         let Some((frame, after)) = after.split_at_checked(length) else { break };
-        packets.push(quorate_wire::decode(frame).map_err(FrameError::Garbled)?);
+        packets.push(quorate_wire::decode(frame).map_err(FrameError::Malformed)?);
         rest = after;
     }
     let taken = buffer.len() - rest.len();
@@ -231,21 +239,21 @@ pub fn take(buffer: &mut Vec<u8>, packets: &mut Vec<Packet>) -> Result<(), Frame
     Ok(())
 }
 
-/// Takes the first packet, if its frame is whole.
+/// Removes and returns the first packet, if its frame is complete.
 ///
 /// # Errors
-/// As [`take`].
+/// The same as for [`take`].
 pub fn first(buffer: &mut Vec<u8>) -> Result<Option<Packet>, FrameError> {
     let Some((packet, bytes)) = peek(buffer)? else { return Ok(None) };
     buffer.drain(..bytes);
     Ok(Some(packet))
 }
 
-/// Reads the first packet, if its frame is whole, and tells how many bytes the frame has. They stay
-/// in the buffer.
+/// Returns the first packet and the size of its frame in bytes, if the frame is complete. The frame
+/// stays in the buffer.
 ///
 /// # Errors
-/// As [`take`].
+/// The same as for [`take`].
 pub fn peek(buffer: &[u8]) -> Result<Option<(Packet, usize)>, FrameError> {
     let Some((length, after)) = buffer.split_first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
     let length = u32::from_le_bytes(*length) as usize;
@@ -253,11 +261,12 @@ pub fn peek(buffer: &[u8]) -> Result<Option<(Packet, usize)>, FrameError> {
         return Err(FrameError::TooLong(length));
     }
     let Some(frame) = after.get(..length) else { return Ok(None) };
-    let packet = quorate_wire::decode(frame).map_err(FrameError::Garbled)?;
+    let packet = quorate_wire::decode(frame).map_err(FrameError::Malformed)?;
     Ok(Some((packet, LENGTH_BYTES + length)))
 }
 
-/// How many bytes the frame at the front of `buffer` still lacks, as far as that can be told.
+/// Returns the number of bytes missing from the first frame in `buffer`, or from its length prefix
+/// if that is incomplete.
 pub fn missing(buffer: &[u8]) -> usize {
     match buffer.split_first_chunk::<LENGTH_BYTES>() {
         Some((length, rest)) => {
@@ -280,11 +289,11 @@ mod tests {
             version: 1,
             cluster: "c".into(),
             node: NodeId(2),
-            life: Incarnation(7),
+            incarnation: Incarnation(7),
             digest: 9,
-            unsound: Vec::new(),
+            unverified: Vec::new(),
             formed: false,
-            seen: LastSeen { life: Incarnation(8), generation: 2 },
+            seen: LastSeen { incarnation: Incarnation(8), generation: 2 },
             nonce: 0,
             settings: Vec::new(),
         };
@@ -307,9 +316,9 @@ mod tests {
     }
 
     #[test]
-    fn garbage_and_giants_are_refused() {
+    fn malformed_and_oversized_frames_are_rejected() {
         let mut garbage = b"\x03\0\0\0abc".to_vec();
-        assert!(matches!(take(&mut garbage, &mut Vec::new()), Err(FrameError::Garbled(_))));
+        assert!(matches!(take(&mut garbage, &mut Vec::new()), Err(FrameError::Malformed(_))));
         let mut giant = u32::MAX.to_le_bytes().to_vec();
         let refused = take(&mut giant, &mut Vec::new());
         assert_eq!(refused, Err(FrameError::TooLong(u32::MAX as usize)));
@@ -335,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_packet_leaves_in_pieces_and_holds_nothing_up() {
+    fn long_packet_is_chunked_and_does_not_delay_short_one() {
         let long = executed(1, 5 * PIECE_BYTES);
         let short = executed(2, PIECE_BYTES + 1);
         let (mut outgoing, mut incoming) = (Outgoing::default(), Incoming::default());
@@ -343,57 +352,57 @@ mod tests {
         outgoing.push(&short, PIECES_BYTES_MAX).unwrap();
         let (mut came, mut pieces) = (Vec::new(), 0);
         loop {
-            let waiting = outgoing.waiting();
+            let waiting = outgoing.queued_bytes();
             let mut out = Vec::new();
             if !outgoing.pop(&mut out).unwrap() {
                 break;
             }
             assert!(out.len() < PIECE_BYTES + 64, "one piece at a time");
-            assert!(outgoing.waiting() < waiting);
+            assert!(outgoing.queued_bytes() < waiting);
             let mut packets = Vec::new();
             take(&mut out, &mut packets).unwrap();
-            let [Packet::Piece { number, bytes, last }] = &packets[..] else { panic!("a piece") };
+            let [Packet::Chunk { number, bytes, last }] = &packets[..] else { panic!("a piece") };
             came.extend(incoming.take(*number, bytes, *last).unwrap());
             pieces += 1;
         }
         assert_eq!(came, [short, long], "the shorter one is there first");
-        assert_eq!((outgoing.waiting(), pieces), (0, 8));
+        assert_eq!((outgoing.queued_bytes(), pieces), (0, 8));
     }
 
     #[test]
-    fn what_is_in_order_arrives_so_beside_the_rest() {
+    fn ordered_packets_keep_order_when_interleaved() {
         let raft = |bytes: usize| Packet::Raft(vec![(PartitionId(0), vec![7; bytes].into())]);
         let (long, short, reply) = (raft(6 * PIECE_BYTES), raft(1), executed(1, PIECE_BYTES));
         let (mut outgoing, mut incoming) = (Outgoing::default(), Incoming::default());
         outgoing.push_in_order(&long).unwrap();
         let mut frames = Vec::new();
         push(&Packet::Ready, &mut frames).unwrap();
-        let begun = frames.len();
+        let start = frames.len();
         push(&short, &mut frames).unwrap();
-        outgoing.move_in_order(&mut frames, begun);
-        assert_eq!(frames.len(), begun, "what was there before stays");
+        outgoing.move_in_order(&mut frames, start);
+        assert_eq!(frames.len(), start, "what was there before stays");
         outgoing.push(&reply, PIECES_BYTES_MAX).unwrap();
-        assert!(outgoing.is_in_order());
+        assert!(outgoing.has_ordered());
         let (mut out, mut packets, mut came) = (Vec::new(), Vec::new(), Vec::new());
         while outgoing.pop(&mut out).unwrap() {
             take(&mut out, &mut packets).unwrap();
             for packet in packets.drain(..) {
-                let Packet::Piece { number, bytes, last } = packet else { panic!("a piece") };
+                let Packet::Chunk { number, bytes, last } = packet else { panic!("a piece") };
                 came.extend(incoming.take(number, &bytes, last).unwrap());
             }
         }
         assert_eq!(came, [reply, long, short]);
-        assert!(!outgoing.is_in_order());
+        assert!(!outgoing.has_ordered());
     }
 
     #[test]
-    fn what_comes_in_pieces_is_bounded_and_no_other_packet() {
+    fn chunked_packets_are_limited_in_size_and_type() {
         let long = executed(1, 100);
         let refused = Outgoing::default().push(&long, 99);
         assert!(matches!(refused, Err(FrameError::TooLong(bytes)) if bytes > 99));
         let mut bytes = Vec::new();
         quorate_wire::encode(&Packet::Ready, &mut bytes).unwrap();
         let garbled = Incoming::default().take(0, &bytes, true);
-        assert!(matches!(garbled, Err(FrameError::Garbled(_))));
+        assert!(matches!(garbled, Err(FrameError::Malformed(_))));
     }
 }

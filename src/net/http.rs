@@ -1,31 +1,31 @@
-//! HTTP: how a node is, for people, load balancers and Prometheus; and its keys, for those who have no
-//! client of Redis ([`keys`]).
+//! The HTTP API: node status for operators, load balancers and Prometheus, and key access without a
+//! Redis client ([`keys`]).
 //!
-//! The handlers know no actor: they put an [`Ask`] into a queue and await its answer. All paths are in
-//! [`routes`], and in `openapi.json`, which is served too.
+//! Handlers do not depend on any actor. They send an [`NodeRequest`] on a channel and await the reply.
+//! Every path is listed in [`routes`] and in `openapi.json`, which is also served.
 //!
-//! A client is a stranger: connections are counted, one that does not say what it wants is
-//! closed, and sooner if another one needs its place. (`axum::serve` has no such limits, so the
-//! connections are hyper's.)
+//! Clients are untrusted. The number of connections is limited, and an idle connection is closed
+//! after a timeout, or earlier if a new connection needs its slot. `axum::serve` has no such
+//! limits, so this module drives connections with hyper directly.
 
 mod admission;
-mod answer;
+mod budget;
 mod health;
-mod held;
 mod keys;
 mod percent;
+mod response;
 mod stream;
 
-pub use self::admission::{Admit, Caller, Proof};
+pub use self::admission::{Admit, Caller, ClientCredentials};
 pub use self::health::{Health, Unserved};
 pub use self::keys::{Catalog, Command};
 
 use self::admission::Remote;
-use self::held::HeldBytes;
-use self::stream::Unread;
+use self::budget::BodyBudget;
+use self::stream::WriteTimeoutStream;
 use crate::metrics::{Sample, csv};
 use crate::net::credentials::LatestCredentials;
-use crate::net::listen::{Acceptor, TcpListener, TcpStream, turn_away};
+use crate::net::listen::{Acceptor, TcpListener, TcpStream, reject};
 use axum::extract::{FromRef, Query, State};
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
@@ -52,58 +52,60 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 
-/// Connections at a time. They are for people and their tools, not for load.
+/// The maximum number of concurrent connections. The API is meant for operators and tools, not for
+/// heavy load.
 pub const CONNECTIONS_MAX: usize = 256;
 
-/// How long a connection may take to send a request's head, its idle time before it included.
-const HEAD_MAX: Duration = Duration::from_secs(10);
+/// The timeout for receiving a request's headers, including the idle time before the request.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a client may leave its answer unread.
-const UNREAD_MAX: Duration = Duration::from_secs(60);
+/// How long a write may stay blocked because the client is not reading.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Bytes of a request's head: a path has 64 KiB at most.
+/// The maximum size of the request line and headers, in bytes. A path alone may be up to 64 KiB.
 const HEAD_BYTES_MAX: usize = 80 << 10;
 
-/// A connection that has not got in is closed after so many answers. They fit into its socket, so it
-/// cannot keep its place by leaving them unread.
-const STRANGER_REQUESTS_MAX: usize = 8;
+/// The number of responses after which an unauthenticated connection is closed. This many responses
+/// fit in the socket buffer, so the client cannot hold on to its slot by not reading them.
+const UNAUTHENTICATED_REQUESTS_MAX: usize = 8;
 
-/// How long accepting rests when there is nothing to accept with.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The delay after a failed accept, for example when descriptors have run out.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// What those beyond the limit are told.
-const CROWDED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\n\
+/// The response to connections over the limit.
+const TOO_MANY_CONNECTIONS: &[u8] =
+    b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\n\
     content-length: 32\r\nconnection: close\r\n\r\n{\"error\":\"too many connections\"}";
 
-/// What a client is told that speaks no TLS where it should.
+/// The response to a plaintext client on a TLS port.
 const NOT_TLS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: application/json\r\n\
     content-length: 34\r\nconnection: close\r\n\r\n{\"error\":\"this port speaks HTTPS\"}";
 
-/// What a request wants to know.
+/// A request from an HTTP handler to the node.
 #[derive(Debug)]
-pub enum Ask {
-    /// May the node serve? Whom does it wait for?
+pub enum NodeRequest {
+    /// Returns the node's health, including any nodes that it is waiting for.
     Health(oneshot::Sender<Health>),
-    /// What is it doing?
+    /// Returns the node's status as JSON.
     Status(oneshot::Sender<Value>),
-    /// Its metrics in Prometheus's text format.
+    /// Returns the node's metrics in the Prometheus text format.
     Metrics(oneshot::Sender<String>),
-    /// Its throughput, second by second.
+    /// Returns the node's per-second throughput series.
     Series(oneshot::Sender<Vec<Sample>>),
-    /// May this request go on?
+    /// Authenticates and authorises an HTTP request.
     Admit(Admit),
-    /// Execute this.
+    /// Executes a command.
     Command(Command),
 }
 
-/// Serves until `stop` is ready, so many connections at a time.
+/// Serves HTTP until `stop` completes, with at most `connections_max` concurrent connections.
 ///
 /// # Errors
-/// None so far: what befalls one connection is no matter of the others.
+/// Currently never fails: an error on one connection does not affect the server.
 pub async fn serve(
     listener: TcpListener,
     credentials: LatestCredentials,
-    asks: mpsc::Sender<Ask>,
+    node_requests: mpsc::Sender<NodeRequest>,
     catalog: Catalog,
     connections_max: usize,
     stop: impl Future<Output = ()> + Send + 'static,
@@ -112,36 +114,36 @@ pub async fn serve(
     for (path, methods) in routes() {
         router = router.route(path, methods);
     }
-    let held = HeldBytes::new(catalog.held_bytes_max);
-    let site = Site { asks, held, catalog: Arc::new(catalog) };
-    let router = router.fallback(nothing).method_not_allowed_fallback(not_allowed);
+    let held = BodyBudget::new(catalog.held_bytes_max);
+    let site = HttpState { node_requests, held, catalog: Arc::new(catalog) };
+    let router = router.fallback(not_found).method_not_allowed_fallback(not_allowed);
     let router = router
         .layer(axum::middleware::from_fn_with_state(site.clone(), admission::admit))
         .with_state(site);
-    serve_within(listener, credentials, router, HEAD_MAX, connections_max, stop).await;
+    serve_with_limits(listener, credentials, router, HEADER_TIMEOUT, connections_max, stop).await;
     Ok(())
 }
 
-/// What all handlers know.
+/// The state shared by all handlers.
 #[derive(Clone)]
-struct Site {
-    asks: mpsc::Sender<Ask>,
+struct HttpState {
+    node_requests: mpsc::Sender<NodeRequest>,
     catalog: Arc<Catalog>,
-    held: HeldBytes,
+    held: BodyBudget,
 }
 
-impl FromRef<Site> for mpsc::Sender<Ask> {
-    fn from_ref(site: &Site) -> Self {
-        site.asks.clone()
+impl FromRef<HttpState> for mpsc::Sender<NodeRequest> {
+    fn from_ref(site: &HttpState) -> Self {
+        site.node_requests.clone()
     }
 }
 
-/// All that is served.
-fn routes() -> [(&'static str, MethodRouter<Site>); 12] {
+/// Returns every served path with its handlers.
+fn routes() -> [(&'static str, MethodRouter<HttpState>); 12] {
     [
         ("/tables/{table}/keys/{key}", get(keys::get).put(keys::put).delete(keys::delete)),
-        ("/get", get(keys::get_chosen)),
-        ("/put", get(keys::put_chosen).post(keys::put_chosen)),
+        ("/get", get(keys::get_default)),
+        ("/put", get(keys::put_default).post(keys::put_default)),
         ("/health", get(health::summary)),
         ("/livez", get(health::livez)),
         ("/livez/{check}", get(health::livez)),
@@ -154,18 +156,18 @@ fn routes() -> [(&'static str, MethodRouter<Site>); 12] {
     ]
 }
 
-async fn serve_within(
+async fn serve_with_limits(
     listener: TcpListener,
     credentials: LatestCredentials,
     router: Router,
-    head_max: Duration,
+    header_timeout: Duration,
     connections_max: usize,
     stop: impl Future<Output = ()>,
 ) {
     let mut stop = pin!(stop);
-    let mut listener = Acceptor::new(listener, CROWDED);
+    let mut listener = Acceptor::new(listener, TOO_MANY_CONNECTIONS);
     let mut connections = JoinSet::new();
-    let mut places: VecDeque<Place> = VecDeque::new();
+    let mut slots: VecDeque<ConnectionSlot> = VecDeque::new();
     loop {
         let accepted = tokio::select! {
             biased;
@@ -178,59 +180,61 @@ async fn serve_within(
             Ok(None) => continue,
             Err(error) => {
                 log::warn!(target: "http", "cannot accept a connection: {error}");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
-        places.retain(|place| !place.task.is_finished());
-        if places.len() >= connections_max {
-            let rests = |place: &Place| !place.is_busy.load(Ordering::Relaxed);
-            let is_idle = |place: &Place| rests(place) && !place.is_behind.load(Ordering::Relaxed);
-            let idle = places.iter().position(is_idle).or_else(|| places.iter().position(rests));
-            match idle.and_then(|oldest| places.remove(oldest)) {
+        slots.retain(|place| !place.task.is_finished());
+        if slots.len() >= connections_max {
+            let rests = |place: &ConnectionSlot| !place.is_busy.load(Ordering::Relaxed);
+            let is_idle = |place: &ConnectionSlot| {
+                rests(place) && !place.is_write_blocked.load(Ordering::Relaxed)
+            };
+            let idle = slots.iter().position(is_idle).or_else(|| slots.iter().position(rests));
+            match idle.and_then(|oldest| slots.remove(oldest)) {
                 Some(oldest) => oldest.task.abort(),
                 None => {
-                    listener.turn_away(stream);
+                    listener.reject(stream);
                     continue;
                 }
             }
         }
-        let [is_busy, is_behind] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
+        let [is_busy, is_write_blocked] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
         let (tls, flags) =
-            (credentials.borrow().http.clone(), [is_busy.clone(), is_behind.clone()]);
-        let connection = attend(stream, tls, router.clone(), head_max, flags);
+            (credentials.borrow().http.clone(), [is_busy.clone(), is_write_blocked.clone()]);
+        let connection = handle_connection(stream, tls, router.clone(), header_timeout, flags);
         let task = connections.spawn(async move {
             if let Err(error) = connection.await {
                 log::debug!(target: "http", "the connection of {address} ended: {error}");
             }
         });
-        places.push_back(Place { task, is_busy, is_behind });
+        slots.push_back(ConnectionSlot { task, is_busy, is_write_blocked });
     }
 }
 
 /// Serves one connection.
-async fn attend(
+async fn handle_connection(
     socket: TcpStream,
     tls: Option<TlsServer>,
     router: Router,
-    head_max: Duration,
+    header_timeout: Duration,
     [busy, is_behind]: [Arc<AtomicBool>; 2],
 ) -> io::Result<()> {
     let address = socket.peer_addr()?;
-    let mut stream = tokio::time::timeout(head_max, shake_hands(socket, tls)).await??;
+    let mut stream = tokio::time::timeout(header_timeout, tls_handshake(socket, tls)).await??;
     let remote = Remote {
         address,
-        certified: stream.common_name(),
+        common_name: stream.common_name(),
         is_busy: busy.clone(),
-        is_known: Arc::default(),
+        is_admitted: Arc::default(),
     };
     let router = TowerToHyperService::new(router);
     let requests = AtomicUsize::new(1);
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(remote.clone());
         let (response, busy) = (router.call(request), busy.clone());
-        let is_known = remote.is_known.clone();
-        let is_last = requests.fetch_add(1, Ordering::Relaxed) >= STRANGER_REQUESTS_MAX;
+        let is_known = remote.is_admitted.clone();
+        let is_last = requests.fetch_add(1, Ordering::Relaxed) >= UNAUTHENTICATED_REQUESTS_MAX;
         async move {
             let mut response = response.await?;
             if is_last && !is_known.load(Ordering::Relaxed) {
@@ -239,7 +243,7 @@ async fn attend(
                     .insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             busy.store(false, Ordering::Relaxed);
-            // It is true of this moment.
+            // Responses describe the current state and must not be cached.
             let never = HeaderValue::from_static("no-store");
             response.headers_mut().insert(header::CACHE_CONTROL, never);
             Ok::<_, Infallible>(response)
@@ -247,36 +251,43 @@ async fn attend(
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(head_max)
+        .header_read_timeout(header_timeout)
         .max_buf_size(HEAD_BYTES_MAX)
-        .serve_connection(TokioIo::new(Unread::new(stream.io(), UNREAD_MAX, is_behind)), service);
+        .serve_connection(
+            TokioIo::new(WriteTimeoutStream::new(stream.io(), WRITE_TIMEOUT, is_behind)),
+            service,
+        );
     connection.await.map_err(io::Error::other)
 }
 
-async fn shake_hands(socket: TcpStream, tls: Option<TlsServer>) -> io::Result<Stream> {
+async fn tls_handshake(socket: TcpStream, tls: Option<TlsServer>) -> io::Result<Stream> {
     let Some(tls) = tls else { return Ok(Stream::Plain(socket)) };
     if !begins_handshake(&socket).await? {
-        turn_away(socket, NOT_TLS);
+        reject(socket, NOT_TLS);
         return Err(io::Error::other("it does not speak TLS"));
     }
     tls.accept(socket).await
 }
 
-/// A connection, in the order of their coming.
-struct Place {
+/// An open connection. Connections are kept in order of arrival, so that the oldest idle one is
+/// evicted first.
+struct ConnectionSlot {
     task: AbortHandle,
-    /// A request of it is being answered.
+    /// Whether a request is in progress.
     is_busy: Arc<AtomicBool>,
-    /// Its client has answers to read.
-    is_behind: Arc<AtomicBool>,
+    /// Whether a write is blocked because the client has not read earlier responses.
+    is_write_blocked: Arc<AtomicBool>,
 }
 
-type Asks = State<mpsc::Sender<Ask>>;
+type NodeRequests = State<mpsc::Sender<NodeRequest>>;
 
-/// Asks the node. None when it is stopping.
-async fn answer<T>(asks: &Asks, ask: impl FnOnce(oneshot::Sender<T>) -> Ask) -> Option<T> {
+/// Sends a request to the node and awaits the reply. Returns `None` if the node is stopping.
+async fn query_node<T>(
+    node_requests: &NodeRequests,
+    ask: impl FnOnce(oneshot::Sender<T>) -> NodeRequest,
+) -> Option<T> {
     let (sender, receiver) = oneshot::channel();
-    asks.send(ask(sender)).await.ok()?;
+    node_requests.send(ask(sender)).await.ok()?;
     receiver.await.ok()
 }
 
@@ -285,13 +296,15 @@ fn unavailable() -> Response {
         .into_response()
 }
 
-async fn status(asks: Asks) -> Response {
-    answer(&asks, Ask::Status).await.map_or_else(unavailable, |status| Json(status).into_response())
+async fn status(node_requests: NodeRequests) -> Response {
+    query_node(&node_requests, NodeRequest::Status)
+        .await
+        .map_or_else(unavailable, |status| Json(status).into_response())
 }
 
-async fn metrics(asks: Asks) -> Response {
+async fn metrics(node_requests: NodeRequests) -> Response {
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4")];
-    let text = answer(&asks, Ask::Metrics).await;
+    let text = query_node(&node_requests, NodeRequest::Metrics).await;
     text.map_or_else(unavailable, |text| (kind, text).into_response())
 }
 
@@ -300,8 +313,10 @@ struct Format {
     format: Option<String>,
 }
 
-async fn series(asks: Asks, Query(Format { format }): Query<Format>) -> Response {
-    let Some(samples) = answer(&asks, Ask::Series).await else { return unavailable() };
+async fn series(node_requests: NodeRequests, Query(Format { format }): Query<Format>) -> Response {
+    let Some(samples) = query_node(&node_requests, NodeRequest::Series).await else {
+        return unavailable();
+    };
     match format.as_deref() {
         None | Some("json") => Json(samples).into_response(),
         Some("csv") => ([(header::CONTENT_TYPE, "text/csv")], csv(&samples)).into_response(),
@@ -317,12 +332,12 @@ async fn description() -> Response {
     (kind, include_str!("http/openapi.json")).into_response()
 }
 
-async fn nothing(uri: Uri) -> Response {
+async fn not_found(uri: Uri) -> Response {
     let error = format!("nothing at {}: /openapi.json says what there is", uri.path());
     (StatusCode::NOT_FOUND, Json(json!({ "error": error }))).into_response()
 }
 
-/// The methods that a path has are in the header `Allow`.
+/// Returns 405. The router lists the path's methods in the `Allow` header.
 async fn not_allowed(method: Method, uri: Uri) -> Response {
     let error = format!("{} takes no {method}", uri.path());
     (StatusCode::METHOD_NOT_ALLOWED, Json(json!({ "error": error }))).into_response()
@@ -339,27 +354,31 @@ mod tests {
         tokio::sync::watch::channel(Arc::default()).1
     }
 
-    /// Runs `client` against a server whose node answers as `node` does.
+    /// Runs `client` against a server that passes its node requests to `node`.
     fn with_node<F: Future<Output = ()>>(
-        mut node: impl FnMut(Ask),
+        mut node: impl FnMut(NodeRequest),
         client: impl FnOnce(SocketAddr) -> F,
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.expect("a runtime").block_on(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
             let address = listener.local_addr().expect("an address");
-            let (asks, mut asked) = mpsc::channel(1);
+            let (node_requests, mut asked) = mpsc::channel(1);
             let (stop, stopped) = oneshot::channel::<()>();
             let (value_bytes_max, held_bytes_max) = (1 << 10, 1 << 20);
             let catalog = Catalog { value_bytes_max, held_bytes_max, ..Catalog::default() };
-            let serving = serve(listener, open(), asks, catalog, CONNECTIONS_MAX, async {
+            let serving = serve(listener, open(), node_requests, catalog, CONNECTIONS_MAX, async {
                 let _ = stopped.await;
             });
             let answering = async {
                 while let Some(ask) = asked.recv().await {
                     match ask {
-                        Ask::Admit(Admit { address, reply, .. }) => {
-                            drop(reply.send(Ok(Caller { address, user: None, is_proven: true })))
+                        NodeRequest::Admit(Admit { address, reply, .. }) => {
+                            drop(reply.send(Ok(Caller {
+                                address,
+                                user: None,
+                                is_authenticated: true,
+                            })))
                         }
                         ask => node(ask),
                     }
@@ -369,13 +388,13 @@ mod tests {
                 client(address).await;
                 drop(stop);
             };
-            // All three end, or the test does not: a stopped server keeps no way to ask.
+            // The join completes only if the stopped server has dropped all its request senders.
             let (served, (), ()) = tokio::join!(serving, answering, client);
             served.expect("served until it was stopped");
         });
     }
 
-    /// The status and the body of a request's response, over a connection of its own.
+    /// Sends a request on a new connection, and returns the response's status and body.
     async fn request(address: SocketAddr, method: &str, path: &str) -> (String, String) {
         let mut stream = TcpStream::connect(address).await.expect("connects");
         let request = format!("{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
@@ -396,10 +415,10 @@ mod tests {
     }
 
     #[test]
-    fn health_names_who_is_missing_until_the_node_serves() {
+    fn health_lists_missing_nodes_until_ready() {
         let mut waiting = true;
         let node = |ask| {
-            let Ask::Health(reply) = ask else { return };
+            let NodeRequest::Health(reply) = ask else { return };
             let health = Health { waiting_for: waiting.then(|| vec![2, 3]), ..Health::default() };
             waiting = false;
             let _ = reply.send(health);
@@ -412,12 +431,12 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_passed_on() {
+    fn status_metrics_and_series_are_served() {
         let node = |ask| match ask {
-            Ask::Health(_) | Ask::Admit(_) | Ask::Command(_) => {}
-            Ask::Status(reply) => drop(reply.send(json!({ "node": 2 }))),
-            Ask::Metrics(reply) => drop(reply.send("quorate_up 1\n".to_owned())),
-            Ask::Series(reply) => {
+            NodeRequest::Health(_) | NodeRequest::Admit(_) | NodeRequest::Command(_) => {}
+            NodeRequest::Status(reply) => drop(reply.send(json!({ "node": 2 }))),
+            NodeRequest::Metrics(reply) => drop(reply.send("quorate_up 1\n".to_owned())),
+            NodeRequest::Series(reply) => {
                 drop(reply.send(vec![Sample { time: 9, reads: 7, ..Sample::default() }]));
             }
         };
@@ -449,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_say_what_it_wants_is_closed() {
+    fn incomplete_request_times_out() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.expect("a runtime").block_on(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -458,17 +477,17 @@ mod tests {
                 let mut stream = TcpStream::connect(address).await.expect("connects");
                 stream.write_all(b"GET /health HTTP/1.1\r\nhost:").await.expect("writes");
                 let mut response = Vec::new();
-                // Ends only when the server closes.
+                // This returns only when the server closes the connection.
                 let _ = stream.read_to_end(&mut response).await;
                 response
             };
-            let router = Router::new().fallback(nothing);
-            let head_max = Duration::from_millis(50);
-            let serving = serve_within(
+            let router = Router::new().fallback(not_found);
+            let header_timeout = Duration::from_millis(50);
+            let serving = serve_with_limits(
                 listener,
                 open(),
                 router,
-                head_max,
+                header_timeout,
                 CONNECTIONS_MAX,
                 std::future::pending(),
             );
@@ -481,8 +500,8 @@ mod tests {
     }
 
     #[test]
-    fn there_is_a_limit_to_connections_that_are_being_answered() {
-        // This node answers no client, so one that asks stays.
+    fn busy_connections_are_limited() {
+        // This node never replies, so every connection with a request stays busy.
         let mut waiting = Vec::new();
         let (told, mut asked) = mpsc::unbounded_channel();
         with_node(
@@ -503,7 +522,7 @@ mod tests {
                     pair("503 Service Unavailable", r#"{"error":"too many connections"}"#);
                 assert_eq!(get(address, "/nothing").await, crowded);
                 drop(busy);
-                // Places are free again once their ends are noticed.
+                // The slots become free once the server notices the closed connections.
                 while get(address, "/nothing").await == crowded {
                     tokio::task::yield_now().await;
                 }
@@ -512,9 +531,9 @@ mod tests {
     }
 
     #[test]
-    fn silent_connections_give_way() {
+    fn idle_connections_are_evicted() {
         let node = |ask| {
-            if let Ask::Health(reply) = ask {
+            if let NodeRequest::Health(reply) = ask {
                 let _ = reply.send(Health::default());
             }
         };
@@ -525,7 +544,7 @@ mod tests {
             }
             let ready = pair("200 OK", r#"{"status":"ready"}"#);
             assert_eq!(get(address, "/health").await, ready);
-            // The oldest have gone.
+            // The oldest connections were evicted.
             let mut piece = [0; 1];
             assert_eq!(silent[0].read(&mut piece).await.expect("an end"), 0);
         });
@@ -534,7 +553,7 @@ mod tests {
     #[test]
     fn health_names_the_partitions_that_are_not_served() {
         let node = |ask| {
-            let Ask::Health(reply) = ask else { return };
+            let NodeRequest::Health(reply) = ask else { return };
             let why = "it has no leader".to_owned();
             let unserved = vec![Unserved { partition: 4, tables: vec![1], why }];
             let _ = reply.send(Health { unserved, ..Health::default() });
@@ -552,7 +571,7 @@ mod tests {
     #[test]
     fn probes_follow_the_conventions_of_etcd() {
         let node = |ask| {
-            let Ask::Health(reply) = ask else { return };
+            let NodeRequest::Health(reply) = ask else { return };
             let _ =
                 reply.send(Health { lacks_quorum: true, is_stopping: true, ..Health::default() });
         };
@@ -578,26 +597,26 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_served_is_said_in_json() {
-        // This node drops every ask, as one that is stopping does.
+    fn errors_are_returned_as_json() {
+        // This node drops every request, as a stopping node does.
         with_node(drop, async |address| {
             let silent = r#"{"error":"the node does not answer"}"#;
             for path in ["/health", "/status", "/metrics", "/series"] {
                 assert_eq!(get(address, path).await, pair("503 Service Unavailable", silent));
             }
             assert_eq!(get(address, "/get?key=a").await, pair("503 Service Unavailable", silent));
-            // It may have begun what it does not answer.
+            // A write without a reply may have been applied.
             let (status, body) = get(address, "/put?key=a&value=b").await;
             assert_eq!(status, "500 Internal Server Error");
             assert!(body.starts_with(r#"{"error":"UNKNOWN "#), "{body}");
-            let nothing = r#"{"error":"nothing at /x: /openapi.json says what there is"}"#;
-            assert_eq!(get(address, "/x?y").await, pair("404 Not Found", nothing));
+            let not_found = r#"{"error":"nothing at /x: /openapi.json says what there is"}"#;
+            assert_eq!(get(address, "/x?y").await, pair("404 Not Found", not_found));
             let posted = request(address, "POST", "/health").await;
             let refused = r#"{"error":"/health takes no POST"}"#;
             assert_eq!(posted, pair("405 Method Not Allowed", refused));
         });
         let node = |ask| {
-            if let Ask::Series(reply) = ask {
+            if let NodeRequest::Series(reply) = ask {
                 drop(reply.send(Vec::new()));
             }
         };

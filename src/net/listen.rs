@@ -1,4 +1,4 @@
-//! Listening sockets and the streams between nodes and clients: the one place that names them.
+//! TCP listeners and connections. The rest of the crate imports its socket types from this module.
 
 use futures::FutureExt;
 use std::io::{self, Read, Write};
@@ -8,21 +8,21 @@ use tokio::net::TcpSocket;
 pub use std::net::{SocketAddr, TcpStream as LooseStream};
 pub use tokio::net::{TcpListener, TcpStream};
 
-/// Connections that wait to be accepted. The usual 128 overflows when a few hundred clients
-/// connect at once, and the one left over hangs for its whole retransmission time.
+/// The length of the accept queue. The usual 128 overflows when a few hundred clients connect at
+/// once, and each dropped connection then stalls for a full retransmission timeout.
 const BACKLOG: u32 = 4096;
 
 /// Listens on `host:port`.
 ///
 /// # Errors
-/// When the host has no address here, or the port is taken.
+/// Fails if `host` does not resolve to a local address, or if the port is in use.
 pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
     let bind = |address: SocketAddr| {
         let socket = match address {
             SocketAddr::V4(_) => TcpSocket::new_v4()?,
             SocketAddr::V6(_) => TcpSocket::new_v6()?,
         };
-        // A restarted node must not wait for the kernel to forget its old connections.
+        // Let a restarted node bind while its old connections are still in TIME_WAIT.
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;
         socket.listen(BACKLOG)
@@ -32,27 +32,29 @@ pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
     bind(addresses.next().ok_or_else(no_host)?)
 }
 
-/// Takes what comes to a listener, also when the process has no file descriptor left: then one that
-/// was kept for that is used to tell the newcomer, who would wait for ever else.
+/// A listener that keeps responding when the process runs out of file descriptors. It then frees a
+/// spare descriptor to accept and reject the new connection, which would otherwise wait
+/// indefinitely.
 #[derive(Debug)]
 pub struct Acceptor {
     listener: TcpListener,
-    /// Nothing but a descriptor.
+    /// An unused socket that reserves one descriptor.
     spare: Option<TcpSocket>,
-    /// What those are told for whom there is no room.
+    /// The message sent to rejected connections.
     full: &'static [u8],
 }
 
 impl Acceptor {
-    /// Accepts at `listener`, and says `full` to those for whom there is no descriptor.
+    /// Wraps `listener`. Connections rejected for lack of a descriptor receive the message `full`.
     pub fn new(listener: TcpListener, full: &'static [u8]) -> Acceptor {
         Acceptor { listener, spare: spare(), full }
     }
 
-    /// The next stream; none: one was turned away, for want of a descriptor.
+    /// Accepts the next connection. Returns `None` if the connection was rejected for lack of a
+    /// descriptor.
     ///
     /// # Errors
-    /// As the operating system tells them.
+    /// Returns the operating system's error.
     pub async fn accept(&mut self) -> io::Result<Option<(TcpStream, SocketAddr)>> {
         if self.spare.is_none() {
             self.spare = spare();
@@ -61,7 +63,7 @@ impl Acceptor {
             Ok(accepted) => Ok(Some(accepted)),
             Err(error) if is_exhausted(&error) && self.spare.take().is_some() => {
                 if let Some(Ok((stream, _))) = self.listener.accept().now_or_never() {
-                    self.turn_away(stream);
+                    self.reject(stream);
                     return Ok(None);
                 }
                 Err(error)
@@ -70,23 +72,24 @@ impl Acceptor {
         }
     }
 
-    /// Tells a stream that there is no room for it, and closes it.
-    pub fn turn_away(&self, stream: TcpStream) {
-        turn_away(stream, self.full);
+    /// Sends the rejection message to `stream` and closes it.
+    pub fn reject(&self, stream: TcpStream) {
+        reject(stream, self.full);
     }
 }
 
-/// Tells a stream why it is not served, and closes it.
-pub fn turn_away(stream: TcpStream, why: &[u8]) {
+/// Sends `why` to `stream` and closes it.
+pub fn reject(stream: TcpStream, why: &[u8]) {
     let Ok(mut stream) = stream.into_std() else { return };
-    // A client that cannot take even this is told by the closing.
+    // Best effort: if the write fails, the client still sees the connection close.
     let _ = stream.write(why);
     let _ = stream.shutdown(Shutdown::Write);
-    // Closing with something unread would take the answer back.
+    // Closing with unread input would reset the connection, and the client could lose the message.
     let _ = stream.read(&mut [0; 4096]);
 }
 
-/// A number for what one host may have of `address:port`: an IPv4 address, or the first half of an IPv6 one.
+/// Returns a key for per-host limits, given `address:port`. The key identifies an IPv4 address or
+/// the /64 prefix of an IPv6 address, since one host may own the whole prefix.
 pub fn network_of(address: &str) -> u128 {
     match address.parse::<SocketAddr>().map(|address| address.ip().to_canonical()) {
         Ok(IpAddr::V4(address)) => address.to_bits().into(),
@@ -99,19 +102,20 @@ fn spare() -> Option<TcpSocket> {
     TcpSocket::new_v4().ok()
 }
 
-/// Whether an error says that the process or the machine has no file descriptor left.
+/// Returns whether `error` means that the process or the system is out of file descriptors.
 fn is_exhausted(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(EMFILE | ENFILE))
 }
 
-/// "Too many open files", in the process and in the whole system: the same numbers on all Unixes.
+/// The "too many open files" errors for the process and for the system. The numbers are the same on
+/// every Unix.
 const EMFILE: i32 = 24;
 const ENFILE: i32 = 23;
 
 /// Connects to `host:port`.
 ///
 /// # Errors
-/// As the operating system tells them.
+/// Returns the operating system's error.
 pub async fn dial(host: &str, port: u16) -> io::Result<TcpStream> {
     let stream = TcpStream::connect((host, port)).await?;
     stream.set_nodelay(true)?;

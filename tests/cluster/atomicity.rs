@@ -1,29 +1,30 @@
-//! Multi-key commands over nodes: seen whole or not at all, and in the order they were sent.
+//! Tests that multi-key commands across nodes are atomic and take effect in the order in which they
+//! were sent.
 
-use crate::harness::{Cluster, PATIENCE, StopAtEnd, eventually};
+use crate::harness::{Cluster, StopOnDrop, TIMEOUT, eventually};
 use crate::load::{Load, Progress};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 #[test]
-fn an_mset_is_never_seen_in_part() {
+fn mset_is_never_partially_visible() {
     let cluster = Cluster::start();
     let keys = cluster.keys_everywhere("whole", 2);
     let progress = Progress::default();
-    let load = Load { progress: &progress, written: &keys, read: &keys, mortal: None };
+    let load = Load { progress: &progress, written: &keys, read: &keys, victim: None };
     std::thread::scope(|scope| {
         let load = load.start(scope, &cluster);
-        eventually("writes and checks", PATIENCE, || {
+        eventually("writes and checks", TIMEOUT, || {
             let (writes, checks) = progress.count();
             (writes >= 300 && checks >= 300 || load.has_failed()).then_some(())
         });
-        load.settle();
+        load.finish();
     });
     let (writes, checks) = progress.count();
     assert!(writes >= 300 && checks >= 300, "{writes} writes, {checks} checks");
 }
 
-/// Money moves between two accounts on different nodes, one writer a pair; whoever looks finds
-/// the same sum, in every pair and in all of them together.
+/// Each writer moves money between its own pair of accounts, which are on different nodes. Readers
+/// must always see the same sum in each pair, and therefore in total.
 #[test]
 fn the_sum_of_all_accounts_never_changes() {
     const PAIRS: usize = 4;
@@ -32,14 +33,14 @@ fn the_sum_of_all_accounts_never_changes() {
 
     let cluster = Cluster::start();
     let accounts = cluster.keys_everywhere("account", PAIRS.next_multiple_of(3));
-    // Neighbours are led by different nodes.
+    // Consecutive keys are led by different nodes.
     let pairs: Vec<&[String]> = accounts.chunks_exact(2).take(PAIRS).collect();
     let all: Vec<&String> = pairs.iter().copied().flatten().collect();
     cluster.connect(1).mset_all(&all, &START.to_string()).unwrap();
 
     let (done, checks) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
-        let at_end = StopAtEnd(&done);
+        let at_end = StopOnDrop(&done);
         let writers: Vec<_> = (0u16..)
             .zip(&pairs)
             .map(|(n, pair)| {
@@ -48,7 +49,7 @@ fn the_sum_of_all_accounts_never_changes() {
                     for step in 1..=TRANSFERS {
                         let moved = (step * 7 % 90) as i64;
                         let (a, b) = (START - moved, START + moved);
-                        let reply = client.say(&format!("MSET {} {a} {} {b}", pair[0], pair[1]));
+                        let reply = client.call(&format!("MSET {} {a} {} {b}", pair[0], pair[1]));
                         assert_eq!(reply, "OK");
                     }
                 })
@@ -77,7 +78,7 @@ fn the_sum_of_all_accounts_never_changes() {
 }
 
 #[test]
-fn of_racing_msetnx_exactly_one_wins() {
+fn exactly_one_concurrent_msetnx_succeeds() {
     const ROUNDS: usize = 30;
     let cluster = Cluster::start();
     let mut judge = cluster.connect(2);
@@ -91,10 +92,11 @@ fn of_racing_msetnx_exactly_one_wins() {
                 .map(|(n, client)| {
                     let keys = &keys;
                     scope.spawn(move || {
-                        // Each names the keys in an order of its own, all overlap in some.
+                        // Each client writes four of the six keys, starting at a different one, so
+                        // any two clients overlap.
                         let mine = (0..4).map(|at| &keys[(n + at) % keys.len()]);
                         let pairs: Vec<String> = mine.map(|key| format!("{key} {n}")).collect();
-                        client.say(&format!("MSETNX {}", pairs.join(" ")))
+                        client.call(&format!("MSETNX {}", pairs.join(" ")))
                     })
                 })
                 .collect();
@@ -103,7 +105,7 @@ fn of_racing_msetnx_exactly_one_wins() {
         let winners: Vec<usize> = (0..replies.len()).filter(|n| replies[*n] == "1").collect();
         assert_eq!(winners.len(), 1, "round {round}: {replies:?}");
         assert_eq!(replies.iter().filter(|reply| *reply == "0").count(), 5, "{replies:?}");
-        // All four keys are the winner's, and the two that it did not name are nobody's.
+        // The winner's four keys have its value, and the other two keys do not exist.
         let winner = winners[0].to_string();
         let values = judge.mget(&keys).unwrap();
         assert_eq!(values.iter().filter(|held| held.as_ref() == Some(&winner)).count(), 4);
@@ -176,18 +178,19 @@ fn increments_through_all_nodes_add_up() {
     assert_eq!(sum, 3 * EACH, "{values:?}");
 }
 
-/// Increments of a key that MSETs keep locking: none is lost and none is applied twice.
+/// Increments a key that other transactions keep locking. No increment may be lost or applied
+/// twice.
 #[test]
 fn increments_survive_transactions_on_their_key() {
     const EACH: i64 = 150;
     let cluster = Cluster::start();
     let counter = cluster.key_on(1, "busy");
     let others = cluster.keys_everywhere("others", 1);
-    cluster.connect(1).say(&format!("SET {counter} 0"));
+    cluster.connect(1).call(&format!("SET {counter} 0"));
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let at_end = StopAtEnd(&done);
-        // Readers lock the counter together with keys elsewhere.
+        let at_end = StopOnDrop(&done);
+        // The reader locks the counter together with keys on other nodes.
         let reader = {
             let (cluster, counter, others, done) = (&cluster, &counter, &others, &done);
             scope.spawn(move || {
@@ -202,14 +205,14 @@ fn increments_survive_transactions_on_their_key() {
                 }
             })
         };
-        // MSETNX over an existing key locks all and changes nothing.
+        // `MSETNX` with an existing key locks all of its keys and changes none.
         let locker = {
             let (cluster, counter, others, done) = (&cluster, &counter, &others, &done);
             scope.spawn(move || {
                 let mut client = cluster.connect(3);
                 let line = format!("MSETNX {counter} no {} no {} no", others[1], others[2]);
                 while !done.load(Ordering::Relaxed) {
-                    assert_eq!(client.say(&line), "0");
+                    assert_eq!(client.call(&line), "0");
                 }
             })
         };
@@ -220,7 +223,7 @@ fn increments_survive_transactions_on_their_key() {
                 let line = format!("INCR {counter}");
                 scope.spawn(move || {
                     for _ in 0..EACH {
-                        let reply = client.say(&line);
+                        let reply = client.call(&line);
                         assert!(reply.parse::<i64>().is_ok(), "{reply}");
                     }
                 })
@@ -231,16 +234,16 @@ fn increments_survive_transactions_on_their_key() {
         assert!(writers.iter().all(Result::is_ok) && reader.join().is_ok());
         assert!(locker.join().is_ok());
     });
-    let sum = cluster.connect(2).say(&format!("GET {counter}"));
+    let sum = cluster.connect(2).call(&format!("GET {counter}"));
     assert_eq!(sum, format!("\"{}\"", 3 * EACH));
 }
 
 #[test]
-fn transactions_that_arrive_together_share_no_limit_of_replies() {
+fn batched_transactions_have_separate_reply_limits() {
     let cluster = Cluster::start();
     let (mut client, value) = (cluster.connect(1), "v".repeat(300_000));
-    client.say(&format!("HSET {{a}}hash f {value}"));
-    client.say(&format!("SADD {{a}}set {value}"));
+    client.call(&format!("HSET {{a}}hash f {value}"));
+    client.call(&format!("SADD {{a}}set {value}"));
     for greedy in [format!("HMGET {{a}}hash{}", " f".repeat(250)), "SRANDMEMBER {a}set -250".into()]
     {
         let name = &greedy[..5];

@@ -1,7 +1,7 @@
 //! Health checks, backups and `WAIT` in a cluster whose tables have different replica counts.
 
-use crate::harness::{Cluster, PATIENCE, eventually, http};
-use crate::operations::{admin, done};
+use crate::harness::{Cluster, TIMEOUT, eventually, http};
+use crate::operations::{admin, admin_ok};
 
 /// Table 1 has partitions 12-23, table 2 has 24-59 (three replicas) and table 3 has 60-71.
 const TABLES: &str = "tables:
@@ -11,7 +11,7 @@ const TABLES: &str = "tables:
 ";
 
 fn wait_for_status(cluster: &Cluster, id: u16, status: &str) -> (u16, String) {
-    eventually(&format!("node {id} is {status}"), PATIENCE, || {
+    eventually(&format!("node {id} is {status}"), TIMEOUT, || {
         let answer = http(cluster.ports(id).http, "/health");
         answer.filter(|(_, body)| body.contains(&format!(r#""status":"{status}""#)))
     })
@@ -39,11 +39,11 @@ fn backup_names_unavailable_partitions_and_can_skip_their_tables() {
     let mut cluster = Cluster::start_with(TABLES);
     let mut client = cluster.connect(1);
     for table in 0..=4 {
-        assert_eq!(client.say(&format!("SELECT {table}")), "OK");
-        assert_eq!(client.say("MSET a 1 b 2"), "OK");
+        assert_eq!(client.call(&format!("SELECT {table}")), "OK");
+        assert_eq!(client.call("MSET a 1 b 2"), "OK");
     }
     cluster.kill(3);
-    let out = eventually("only the partitions without a quorum lack a leader", PATIENCE, || {
+    let out = eventually("only the partitions without a quorum lack a leader", TIMEOUT, || {
         let (_, out, _) = admin(&cluster, &["status"]);
         (out.lines().filter(|line| line.ends_with("  none")).count() == 16).then_some(out)
     });
@@ -64,22 +64,22 @@ fn backup_names_unavailable_partitions_and_can_skip_their_tables() {
         assert!(err.contains(words), "{words}: {err}");
     }
     // Table 4 shares its partitions with table 0.
-    let out = done(&cluster, &["backup", dir, "--skip-tables", "1,2,4"]);
+    let out = admin_ok(&cluster, &["backup", dir, "--skip-tables", "1,2,4"]);
     assert!(out.starts_with("backed up 4 keys") && out.contains("without tables 1-2, 4"), "{out}");
 
     let mut other = Cluster::new(1);
     other.start_all();
-    assert!(done(&other, &["restore", dir]).contains("without tables 1-2, 4"));
+    assert!(admin_ok(&other, &["restore", dir]).contains("without tables 1-2, 4"));
     let mut client = other.connect(1);
     for (table, keys) in ["2", "0", "0", "2", "0"].into_iter().enumerate() {
-        assert_eq!(client.say(&format!("SELECT {table}")), "OK");
-        assert_eq!(client.say("DBSIZE"), keys, "table {table}");
+        assert_eq!(client.call(&format!("SELECT {table}")), "OK");
+        assert_eq!(client.call("DBSIZE"), keys, "table {table}");
     }
-    // The connection is at table 4, which the backup could not bring back.
-    assert_eq!(client.say("SET only here"), "OK");
+    // The connection has selected table 4, which is not in the backup and so could not be restored.
+    assert_eq!(client.call("SET only here"), "OK");
     let (code, _, err) = admin(&other, &["restore", dir, "--force"]);
     assert!(code == Some(1) && err.contains("1 keys of table 4"), "{err}");
-    assert_eq!(client.say("DBSIZE"), "1");
+    assert_eq!(client.call("DBSIZE"), "1");
 }
 
 #[test]
@@ -105,10 +105,10 @@ fn wait_counts_the_replicas_of_the_connections_writes() {
     ] {
         let mut client = cluster.connect(1);
         for command in commands.split(';') {
-            let reply = client.say(command);
+            let reply = client.call(command);
             assert!(!reply.starts_with('-'), "{command}: {reply}");
         }
-        assert_eq!(client.say("WAIT 1 100"), wait, "{commands}");
-        assert_eq!(client.say("WAITAOF 0 1 100"), wait_aof, "{commands}");
+        assert_eq!(client.call("WAIT 1 100"), wait, "{commands}");
+        assert_eq!(client.call("WAITAOF 0 1 100"), wait_aof, "{commands}");
     }
 }

@@ -1,8 +1,8 @@
-//! The command line: roles, help, exit codes, and the cluster in one process.
+//! Tests of the command line: roles, help, exit codes, and the single-process cluster.
 
 use crate::harness::ports::{free_base, is_free};
 use crate::harness::{
-    Client, Cluster, IN_MEMORY, PATIENCE, Process, Protocol, REPLICATED, eventually, health, http,
+    Client, Cluster, IN_MEMORY, Process, Protocol, REPLICATED, TIMEOUT, eventually, health, http,
     run,
 };
 use std::fs;
@@ -11,18 +11,19 @@ use std::net::TcpListener;
 use std::process::Stdio;
 use tempfile::TempDir;
 
-/// As by Ctrl-Z and `fg`, while the server has not answered yet.
+/// Stops and resumes the benchmark, as Ctrl-Z and `fg` do, while it is waiting for the server's
+/// reply.
 #[test]
-fn the_bench_role_goes_on_after_it_was_stopped() {
+fn bench_role_continues_after_sigstop() {
     let mut cluster = Cluster::start();
     cluster.pause(1);
     let (port, log) = (cluster.ports(1).client.to_string(), cluster.write("bench.log", ""));
     let args = ["--role", "bench", "--port", &port, "--requests", "1000", "--keys", "100"];
     let mut bench = Process::start(&args, &log);
-    eventually("it is connected", PATIENCE, || bench.has_socket().then_some(()));
+    eventually("it is connected", TIMEOUT, || bench.has_socket().then_some(()));
     for _ in 0..10 {
         bench.signal("STOP");
-        eventually("it is stopped", PATIENCE, || bench.is_stopped().then_some(()));
+        eventually("it is stopped", TIMEOUT, || bench.is_stopped().then_some(()));
         bench.signal("CONT");
     }
     cluster.resume(1);
@@ -31,25 +32,25 @@ fn the_bench_role_goes_on_after_it_was_stopped() {
 }
 
 #[test]
-fn the_local_role_is_a_whole_cluster() {
+fn local_role_runs_a_complete_cluster() {
     let folder = TempDir::new().unwrap();
     let log = folder.path().join("local.log");
     let base = free_base();
     let mut process = Process::start(&["--role", "local", "--port", &base.to_string()], &log);
     for n in 1..=3 {
-        eventually("the local cluster is ready", PATIENCE, || {
-            if let Some(status) = process.ended() {
+        eventually("the local cluster is ready", TIMEOUT, || {
+            if let Some(status) = process.exit_status() {
                 panic!("ended: {status}: {}", fs::read_to_string(&log).unwrap_or_default());
             }
             (health(base + 200 + n) == Some(200)).then_some(())
         });
     }
     let connect = |n: u16| Client::connect(base + n, Protocol::Resp2).expect("served");
-    assert_eq!(connect(2).say("MSET a 1 b 2 c 3 d 4"), "OK");
-    assert_eq!(connect(3).say("MGET a b c d"), "[\"1\" \"2\" \"3\" \"4\"]");
-    assert_eq!(connect(1).say("DEL a b c d"), "4");
+    assert_eq!(connect(2).call("MSET a 1 b 2 c 3 d 4"), "OK");
+    assert_eq!(connect(3).call("MGET a b c d"), "[\"1\" \"2\" \"3\" \"4\"]");
+    assert_eq!(connect(1).call("DEL a b c d"), "4");
 
-    let banner = eventually("a banner with all ports", PATIENCE, || {
+    let banner = eventually("a banner with all ports", TIMEOUT, || {
         let text = fs::read_to_string(&log).ok()?;
         (1..=3).all(|n| text.contains(&(base + n).to_string())).then_some(text)
     });
@@ -68,15 +69,15 @@ fn the_local_role_takes_a_number_of_nodes() {
     let base = free_base();
     let args = ["local", "--nodes", "1", "--port", &base.to_string()];
     let _process = Process::start(&args, &folder.path().join("local.log"));
-    eventually("one node is ready", PATIENCE, || (health(base + 201) == Some(200)).then_some(()));
+    eventually("one node is ready", TIMEOUT, || (health(base + 201) == Some(200)).then_some(()));
     let mut client = Client::connect(base + 1, Protocol::Resp3).expect("served");
-    assert_eq!(client.say("MSET a 1 b 2 c 3"), "OK");
+    assert_eq!(client.call("MSET a 1 b 2 c 3"), "OK");
     assert!(is_free(base + 2), "there is no second node");
 }
 
-/// A cluster that was formed before says that it serves, as a new one does.
+/// A restarted cluster prints the ready banner, just as a new cluster does.
 #[test]
-fn the_local_role_says_that_it_is_ready_each_time() {
+fn local_role_prints_its_banner_on_every_start() {
     let folder = TempDir::new().unwrap();
     let (base, data) = (free_base(), folder.path().join("data"));
     let data = data.to_str().expect("a path in UTF-8");
@@ -84,7 +85,7 @@ fn the_local_role_says_that_it_is_ready_each_time() {
     for log in ["first.log", "second.log"] {
         let log = folder.path().join(log);
         let mut process = Process::start(&args, &log);
-        eventually(&format!("{log:?} says so"), PATIENCE, || {
+        eventually(&format!("{log:?} says so"), TIMEOUT, || {
             fs::read_to_string(&log).ok()?.contains("3 nodes ready").then_some(())
         });
         process.signal("TERM");
@@ -102,49 +103,50 @@ fn local_cluster_has_an_eventual_table_only_on_request() {
         .map(|data| ["--nodes", "4", "--port", &port, "--data", data.to_str().unwrap()]);
     let start = |args: &[&str]| {
         let process = Process::start(args, &log);
-        eventually("node 4 is ready", PATIENCE, || (health(base + 204) == Some(200)).then_some(()));
+        eventually("node 4 is ready", TIMEOUT, || (health(base + 204) == Some(200)).then_some(()));
         let mut client = Client::connect(base + 4, Protocol::Resp2).expect("served");
-        assert_eq!(client.say("SELECT 2"), "OK");
+        assert_eq!(client.call("SELECT 2"), "OK");
         (process, client)
     };
 
     let (process, mut client) = start(&plain);
-    assert_eq!(client.say("RPUSH list x"), "1");
+    assert_eq!(client.call("RPUSH list x"), "1");
     drop(process);
     let (code, _, error) = run(&[&plain[..], &["--eventual"]].concat());
     assert!(code == Some(2) && error.contains("remove --eventual"), "{error}");
 
     let (process, mut client) = start(&[&eventual[..], &["--eventual"]].concat());
-    eventually("/put writes to table 2", PATIENCE, || {
+    eventually("/put writes to table 2", TIMEOUT, || {
         http(base + 201, "/put?key=cart&value=milk")?;
-        (client.say("GET cart") == "\"milk\"").then_some(())
+        (client.call("GET cart") == "\"milk\"").then_some(())
     });
     drop(process);
     let (code, _, error) = run(&eventual);
     assert!(code == Some(2) && error.contains("add --eventual"), "{error}");
 }
 
-/// As under `quorate | head -1`: the banner finds nobody who reads it.
+/// Standard output is a closed pipe, as with `quorate | head -1`, so writing the banner fails.
 #[test]
-fn the_local_role_serves_though_nobody_reads_its_banner() {
+fn local_role_serves_with_closed_stdout() {
     let base = free_base();
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
     let args = ["local", "--nodes", "1", "--port", &base.to_string()];
     let mut process = Process::start_with_output(&args, writer);
-    eventually("one node is ready", PATIENCE, || (health(base + 201) == Some(200)).then_some(()));
+    eventually("one node is ready", TIMEOUT, || (health(base + 201) == Some(200)).then_some(()));
     let mut client = Client::connect(base + 1, Protocol::Resp2).expect("served");
     for _ in 0..100 {
-        assert_eq!(client.say("PING"), "PONG");
+        assert_eq!(client.call("PING"), "PONG");
     }
-    // A panic takes its time to end the process, so ask how it ended rather than whether it lives.
+    // A panic takes time to end the process, so check the exit status instead of whether it is
+    // running.
     process.signal("INT");
     let status = process.wait();
     assert_eq!(status.code(), Some(0), "{status}");
 }
 
 #[test]
-fn a_port_taken_from_the_local_role_names_the_flag() {
+fn local_role_port_conflict_error_names_the_flag() {
     let base = free_base();
     let _taken = TcpListener::bind(("127.0.0.1", base + 2)).expect("a free port");
     let (code, _, error) = run(&["--role", "local", "--port", &base.to_string()]);
@@ -167,7 +169,8 @@ fn check_reads_the_file_and_starts_nothing() {
     assert!(error.contains('9'), "{error}");
 }
 
-/// What is wrong, and words that the error has to contain.
+/// Each case has a description, an invalid configuration, and the strings that the error must
+/// contain.
 #[test]
 fn a_bad_file_is_refused_with_line_and_field() {
     let cluster = Cluster::new(3);
@@ -210,7 +213,7 @@ fn a_bad_file_is_refused_with_line_and_field() {
 }
 
 #[test]
-fn help_shows_the_options_of_the_role_asked_for() {
+fn help_shows_the_options_of_the_selected_role() {
     for args in [&["--role", "node", "--help"], &["node", "--help"][..]] {
         let (code, out, _) = run(args);
         assert_eq!(code, Some(0));
@@ -234,7 +237,7 @@ fn help_shows_the_options_of_the_role_asked_for() {
 }
 
 #[test]
-fn a_wrong_argument_ends_with_two() {
+fn invalid_argument_exits_with_status_two() {
     for args in [
         &["--role", "nosuch"][..],
         &["--role", "node", "--nosuch"],
@@ -250,7 +253,8 @@ fn a_wrong_argument_ends_with_two() {
     }
 }
 
-/// Runs the binary to its end with this standard output: exit code and standard error.
+/// Runs the binary to completion with `out` as its standard output. Returns the exit code and
+/// standard error.
 fn run_into(args: &[&str], out: impl Into<Stdio>) -> (Option<i32>, String) {
     let folder = TempDir::new().unwrap();
     let path = folder.path().join("err");
@@ -259,7 +263,8 @@ fn run_into(args: &[&str], out: impl Into<Stdio>) -> (Option<i32>, String) {
     (status.code(), fs::read_to_string(path).unwrap())
 }
 
-/// What each role that prints something is asked for, and its exit code if all goes well.
+/// Returns command lines for the roles that print to standard output. Each normally exits with
+/// status 0.
 fn printing_roles(cluster: &Cluster) -> Vec<Vec<String>> {
     let file = cluster.write("sound.yaml", &cluster.yaml("sound", 12));
     let file = file.to_str().expect("a path in UTF-8").to_owned();
@@ -281,16 +286,16 @@ fn printing_roles(cluster: &Cluster) -> Vec<Vec<String>> {
     .collect()
 }
 
-/// As under `quorate --role admin status | head -1`.
+/// Standard output is a closed pipe, as with `quorate --role admin status | head -1`.
 #[test]
-fn a_role_whose_reader_has_gone_ends_quietly() {
+fn roles_exit_quietly_on_a_broken_pipe() {
     let cluster = Cluster::start();
     for args in printing_roles(&cluster) {
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
         let (code, err) = run_into(&args, writer);
-        // A load tells its summary where its rows do not go.
+        // The benchmark prints its summary to standard error when standard output carries its data.
         let told = if err.starts_with("10 operations") { "" } else { &err };
         assert_eq!((code, told), (Some(0), ""), "{args:?}");
     }
@@ -302,7 +307,7 @@ fn a_role_whose_reader_has_gone_ends_quietly() {
 }
 
 #[test]
-fn a_role_whose_output_is_full_says_so() {
+fn roles_report_a_full_output_device() {
     let cluster = Cluster::start();
     let mut asked = printing_roles(&cluster);
     let port = cluster.ports(1).client.to_string();
@@ -317,7 +322,7 @@ fn a_role_whose_output_is_full_says_so() {
 }
 
 #[test]
-fn check_rejects_what_a_start_rejects() {
+fn check_rejects_the_same_configurations_as_startup() {
     let mut cluster = Cluster::new(1);
     cluster.start_all();
     let (valid, http) = (cluster.yaml(cluster.name(), 12), cluster.ports(1).http);
@@ -357,9 +362,9 @@ fn compose_file_mounts_only_the_nodes_own_private_key() {
     }
 }
 
-/// A file that never ends, one that is too long, and one that is no text.
+/// Tries an endless file, an oversized file, and a file that is not UTF-8.
 #[test]
-fn what_cannot_be_a_configuration_is_not_read() {
+fn oversized_or_binary_configuration_is_rejected() {
     let folder = TempDir::new().unwrap();
     let path = |name: &str| folder.path().join(name).to_str().expect("UTF-8").to_owned();
     let (long, binary) = (path("long.yaml"), path("binary.yaml"));

@@ -1,6 +1,6 @@
-//! Clients that wait for data, against real processes: on any node, through the loss of a leader.
+//! Tests of blocking commands against real processes, through any node and across leader failures.
 
-use crate::harness::{Cluster, PATIENCE, dial, eventually};
+use crate::harness::{Cluster, TIMEOUT, dial, eventually};
 use crate::scripts::hold;
 use redis::Value;
 use std::fmt::Display;
@@ -9,98 +9,101 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread::spawn;
 use std::time::{Duration, Instant};
 
-/// Long enough for what should not happen to have happened.
-const WHILE: Duration = Duration::from_millis(300);
+/// A delay long enough for an incorrect effect to appear.
+const GRACE_PERIOD: Duration = Duration::from_millis(300);
 
-/// Has a client of a node say something that it waits for. Its reply comes to the receiver.
-fn begin(cluster: &Cluster, node: u16, line: &str) -> Receiver<String> {
+/// Sends a blocking command from a new client and waits until the client is blocked. Returns a
+/// receiver for the reply.
+fn start_blocked(cluster: &Cluster, node: u16, line: &str) -> Receiver<String> {
     let mut client = cluster.connect(node);
     let line = line.to_owned();
     let (told, reply) = channel();
     let before = blocked(cluster, node);
-    spawn(move || told.send(client.say(&line)));
-    eventually("the client waits", PATIENCE, || (blocked(cluster, node) > before).then_some(()));
+    spawn(move || told.send(client.call(&line)));
+    eventually("the client waits", TIMEOUT, || (blocked(cluster, node) > before).then_some(()));
     reply
 }
 
-/// How many clients of a node wait.
+/// Returns the number of blocked clients on a node.
 fn blocked(cluster: &Cluster, node: u16) -> usize {
-    cluster.connect(node).say("CLIENT LIST").matches(" flags=b ").count()
+    cluster.connect(node).call("CLIENT LIST").matches(" flags=b ").count()
 }
 
-/// A reply to `BLPOP`, as a client shows it.
+/// Returns the expected text of a `BLPOP` reply.
 fn popped(key: &str, element: impl Display) -> String {
     format!("[\"{key}\" \"{element}\"]")
 }
 
-fn took(reply: &Receiver<String>) -> String {
-    reply.recv_timeout(PATIENCE).expect("a reply")
+fn recv_reply(reply: &Receiver<String>) -> String {
+    reply.recv_timeout(TIMEOUT).expect("a reply")
 }
 
 #[test]
-fn an_element_goes_to_who_came_first_on_any_node() {
+fn blocked_clients_are_served_in_order_across_nodes() {
     let cluster = Cluster::start();
     for key in cluster.keys_everywhere("jobs", 1) {
-        let workers: Vec<_> =
-            (0..9).map(|at| begin(&cluster, at % 3 + 1, &format!("BLPOP {key} 0"))).collect();
+        let workers: Vec<_> = (0..9)
+            .map(|at| start_blocked(&cluster, at % 3 + 1, &format!("BLPOP {key} 0")))
+            .collect();
         let mut pusher = cluster.connect(2);
         for (at, worker) in workers.iter().enumerate() {
-            pusher.say(&format!("RPUSH {key} {at}"));
-            assert_eq!(took(worker), popped(&key, at));
+            pusher.call(&format!("RPUSH {key} {at}"));
+            assert_eq!(recv_reply(worker), popped(&key, at));
         }
-        assert_eq!(pusher.say(&format!("LLEN {key}")), "0");
+        assert_eq!(pusher.call(&format!("LLEN {key}")), "0");
     }
 }
 
 #[test]
-fn several_lists_on_several_nodes_are_waited_for() {
+fn client_blocks_on_lists_of_several_nodes() {
     let cluster = Cluster::start();
     let keys = cluster.keys_everywhere("queue", 1);
     let line = format!("BRPOP {} 0", keys.join(" "));
     for key in &keys {
-        let worker = begin(&cluster, 1, &line);
-        cluster.connect(3).say(&format!("RPUSH {key} a"));
-        assert_eq!(took(&worker), popped(key, "a"));
+        let worker = start_blocked(&cluster, 1, &line);
+        cluster.connect(3).call(&format!("RPUSH {key} a"));
+        assert_eq!(recv_reply(&worker), popped(key, "a"));
     }
-    // What is there is taken in the order of the keys.
+    // If several lists have elements, they are popped in key order.
     let mut client = cluster.connect(2);
-    keys.iter().for_each(|key| drop(client.say(&format!("RPUSH {key} b"))));
+    keys.iter().for_each(|key| drop(client.call(&format!("RPUSH {key} b"))));
     for key in &keys {
-        assert_eq!(client.say(&line), popped(key, "b"));
+        assert_eq!(client.call(&line), popped(key, "b"));
     }
 }
 
 #[test]
-fn who_waits_is_answered_in_time() {
+fn blocked_client_times_out() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);
     for key in cluster.keys_everywhere("late", 1) {
         let begun = Instant::now();
-        assert_eq!(client.say(&format!("BLPOP {key} 0.1")), "nil");
+        assert_eq!(client.call(&format!("BLPOP {key} 0.1")), "nil");
         assert!(begun.elapsed() >= Duration::from_millis(100));
     }
-    // Inside a transaction no command waits.
-    client.say("MULTI");
-    client.say("BLPOP late 0");
-    assert_eq!(client.say("EXEC"), "[nil]");
+    // Commands never block inside a transaction.
+    client.call("MULTI");
+    client.call("BLPOP late 0");
+    assert_eq!(client.call("EXEC"), "[nil]");
 }
 
-/// Their time is over long before any leader has answered.
+/// The 1 ms timeout expires before any leader can reply, but an available element must still be
+/// returned.
 #[test]
-fn who_hardly_waits_is_told_what_is_there() {
+fn tiny_timeout_still_returns_an_available_element() {
     let cluster = Cluster::start();
     let mut pusher = cluster.connect(1);
     for round in 0..20 {
         for (key, node) in cluster.keys_everywhere("short", 1).iter().zip([1, 2, 3].iter().cycle())
         {
-            pusher.say(&format!("RPUSH {key} {round}"));
+            pusher.call(&format!("RPUSH {key} {round}"));
             let line = format!("BLPOP {key} 0.001");
-            assert_eq!(cluster.connect(*node).say(&line), popped(key, round));
+            assert_eq!(cluster.connect(*node).call(&line), popped(key, round));
         }
     }
-    pusher.say("SET string value");
-    assert!(pusher.say("BLPOP string 0.001").contains("WRONGTYPE"));
-    assert!(pusher.say("BLMOVE nothing other LIMIT LEFT 0").contains("syntax error"));
+    pusher.call("SET string value");
+    assert!(pusher.call("BLPOP string 0.001").contains("WRONGTYPE"));
+    assert!(pusher.call("BLMOVE nothing other LIMIT LEFT 0").contains("syntax error"));
 }
 
 #[test]
@@ -109,7 +112,7 @@ fn competing_clients_always_pop_from_the_first_full_list() {
     let keys = cluster.keys_everywhere("priority", 1);
     let (high, low) = (&keys[0], &keys[1]);
     for key in [high, low] {
-        cluster.connect(1).say(&format!("RPUSH {key}{}", " x".repeat(1_000)));
+        cluster.connect(1).call(&format!("RPUSH {key}{}", " x".repeat(1_000)));
     }
     let lines = [
         format!("BLPOP {high} {low} 0"),
@@ -121,7 +124,8 @@ fn competing_clients_always_pop_from_the_first_full_list() {
             for line in &lines {
                 let mut client = cluster.connect(node);
                 scope.spawn(move || {
-                    (0..20).for_each(|_| assert_eq!(client.say(line), popped(high, "x"), "{line}"));
+                    (0..20)
+                        .for_each(|_| assert_eq!(client.call(line), popped(high, "x"), "{line}"));
                 });
             }
         }
@@ -135,12 +139,12 @@ fn a_pusher_does_not_overtake_a_waiting_client() {
     let (key, other) = (&keys[0], &keys[1]);
     let mut pusher = cluster.connect(1);
     for _ in 0..10 {
-        pusher.say(&format!("RPUSH {other} y"));
-        let waiter = begin(&cluster, 3, &format!("BLPOP {key} 0"));
+        pusher.call(&format!("RPUSH {other} y"));
+        let waiter = start_blocked(&cluster, 3, &format!("BLPOP {key} 0"));
         let replies =
             pusher.pipeline(&[format!("RPUSH {key} x"), format!("BLPOP {key} {other} 0")]);
         assert_eq!(replies[1], popped(other, "y"));
-        assert_eq!(took(&waiter), popped(key, "x"));
+        assert_eq!(recv_reply(&waiter), popped(key, "x"));
     }
 }
 
@@ -149,14 +153,14 @@ fn a_waiter_on_a_paused_or_dead_node_causes_no_wrong_reply() {
     let mut cluster = Cluster::start();
     let (high, low) = (cluster.key_on(1, "high"), cluster.key_on(2, "low"));
     let mut client = cluster.connect(2);
-    client.say(&format!("RPUSH {low} y"));
+    client.call(&format!("RPUSH {low} y"));
     for fault in [Cluster::kill, Cluster::pause] {
         cluster.start_all();
-        let _waiter = begin(&cluster, 3, &format!("BLPOP {high} 0"));
+        let _waiter = start_blocked(&cluster, 3, &format!("BLPOP {high} 0"));
         fault(&mut cluster, 3);
-        client.say(&format!("RPUSH {high} x x"));
-        assert_eq!(client.say(&format!("BLPOP {high} 0.01")), popped(&high, "x"));
-        assert_eq!(client.say(&format!("BLPOP {high} {low} 0.01")), popped(&high, "x"));
+        client.call(&format!("RPUSH {high} x x"));
+        assert_eq!(client.call(&format!("BLPOP {high} 0.01")), popped(&high, "x"));
+        assert_eq!(client.call(&format!("BLPOP {high} {low} 0.01")), popped(&high, "x"));
     }
 }
 
@@ -164,41 +168,41 @@ fn a_waiter_on_a_paused_or_dead_node_causes_no_wrong_reply() {
 fn a_leader_is_killed_while_clients_wait() {
     let mut cluster = Cluster::start();
     let key = cluster.key_on(3, "jobs");
-    let workers = [1, 2, 1].map(|node| begin(&cluster, node, &format!("BLPOP {key} 0")));
+    let workers = [1, 2, 1].map(|node| start_blocked(&cluster, node, &format!("BLPOP {key} 0")));
     cluster.kill(3);
     let mut pusher = cluster.connect(1);
-    eventually("another leader", PATIENCE, || {
-        (pusher.say(&format!("RPUSH {key} 0")) == "1").then_some(())
+    eventually("another leader", TIMEOUT, || {
+        (pusher.call(&format!("RPUSH {key} 0")) == "1").then_some(())
     });
     for (element, worker) in workers.iter().enumerate() {
         if element > 0 {
-            pusher.say(&format!("RPUSH {key} {element}"));
+            pusher.call(&format!("RPUSH {key} {element}"));
         }
-        assert_eq!(took(worker), popped(&key, element), "the old order");
+        assert_eq!(recv_reply(worker), popped(&key, element), "the old order");
     }
-    assert_eq!(pusher.say(&format!("LLEN {key}")), "0");
+    assert_eq!(pusher.call(&format!("LLEN {key}")), "0");
 }
 
 #[test]
-fn a_client_that_left_takes_nothing() {
+fn disconnected_client_pops_nothing() {
     let cluster = Cluster::start();
     for key in cluster.keys_everywhere("left", 1) {
         let mut stream = crate::harness::dial(cluster.ports(1).client);
         let (length, before) = (key.len(), blocked(&cluster, 1));
         let request = format!("*3\r\n$5\r\nBLPOP\r\n${length}\r\n{key}\r\n$1\r\n0\r\n");
         std::io::Write::write_all(&mut stream, request.as_bytes()).unwrap();
-        eventually("it waits", PATIENCE, || (blocked(&cluster, 1) > before).then_some(()));
+        eventually("it waits", TIMEOUT, || (blocked(&cluster, 1) > before).then_some(()));
         drop(stream);
-        eventually("it is gone", PATIENCE, || (blocked(&cluster, 1) == before).then_some(()));
+        eventually("it is gone", TIMEOUT, || (blocked(&cluster, 1) == before).then_some(()));
         let mut client = cluster.connect(2);
-        client.say(&format!("RPUSH {key} a"));
-        std::thread::sleep(WHILE);
-        assert_eq!(client.say(&format!("LLEN {key}")), "1");
+        client.call(&format!("RPUSH {key} a"));
+        std::thread::sleep(GRACE_PERIOD);
+        assert_eq!(client.call(&format!("LLEN {key}")), "1");
     }
 }
 
 #[test]
-fn a_client_is_told_to_wait_no_more() {
+fn client_unblock_and_kill_end_the_wait() {
     let cluster = Cluster::start();
     let mut admin = cluster.connect(1);
     let id = |line: &str| {
@@ -210,27 +214,27 @@ fn a_client_is_told_to_wait_no_more() {
         (" TIMEOUT", "nil"),
         (" ERROR", "-UNBLOCKED client unblocked via CLIENT UNBLOCK"),
     ] {
-        let worker = begin(&cluster, 1, "BLPOP a b c d 0");
-        let id = id(&admin.say("CLIENT LIST"));
-        assert_eq!(admin.say(&format!("CLIENT UNBLOCK {id}{reason}")), "1");
-        assert_eq!(took(&worker), answer);
-        assert_eq!(admin.say(&format!("CLIENT UNBLOCK {id}")), "0");
+        let worker = start_blocked(&cluster, 1, "BLPOP a b c d 0");
+        let id = id(&admin.call("CLIENT LIST"));
+        assert_eq!(admin.call(&format!("CLIENT UNBLOCK {id}{reason}")), "1");
+        assert_eq!(recv_reply(&worker), answer);
+        assert_eq!(admin.call(&format!("CLIENT UNBLOCK {id}")), "0");
     }
-    let worker = begin(&cluster, 1, "BLPOP a 0");
-    let id = id(&admin.say("CLIENT LIST"));
-    assert_eq!(admin.say(&format!("CLIENT KILL ID {id}")), "1");
-    assert!(took(&worker).starts_with('('), "its connection is closed");
-    assert!(admin.say("INFO clients").contains("blocked_clients:0"));
+    let worker = start_blocked(&cluster, 1, "BLPOP a 0");
+    let id = id(&admin.call("CLIENT LIST"));
+    assert_eq!(admin.call(&format!("CLIENT KILL ID {id}")), "1");
+    assert!(recv_reply(&worker).starts_with('('), "its connection is closed");
+    assert!(admin.call("INFO clients").contains("blocked_clients:0"));
 }
 
 #[test]
-fn commands_behind_one_that_waits_wait_too() {
+fn blocked_command_delays_the_rest_of_its_pipeline() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);
     let mut pusher = cluster.connect(2);
     let pushing = spawn(move || {
-        std::thread::sleep(WHILE);
-        pusher.say("RPUSH behind a")
+        std::thread::sleep(GRACE_PERIOD);
+        pusher.call("RPUSH behind a")
     });
     let lines = ["SET x 1", "BLPOP behind 0", "GET x", "LLEN behind"].map(str::to_owned);
     assert_eq!(
@@ -250,7 +254,7 @@ fn every_element_is_popped_once_by_many_workers() {
         .map(|at| {
             let (mut client, told, key) = (cluster.connect(at % 3 + 1), told.clone(), key.clone());
             spawn(move || {
-                while let Ok(Value::Array(popped)) = client.ask(&["BLPOP", &key, "1"]) {
+                while let Ok(Value::Array(popped)) = client.query(&["BLPOP", &key, "1"]) {
                     let job: String = redis::from_redis_value(popped[1].clone()).unwrap();
                     told.send(job.parse::<usize>().unwrap()).unwrap();
                 }
@@ -259,58 +263,59 @@ fn every_element_is_popped_once_by_many_workers() {
         .collect();
     let mut pusher = cluster.connect(1);
     for job in 0..JOBS {
-        pusher.say(&format!("RPUSH {key} {job}"));
+        pusher.call(&format!("RPUSH {key} {job}"));
     }
     let mut done: Vec<usize> =
-        (0..JOBS).map(|_| jobs.recv_timeout(PATIENCE).expect("a job")).collect();
+        (0..JOBS).map(|_| jobs.recv_timeout(TIMEOUT).expect("a job")).collect();
     done.sort_unstable();
     assert!(done.iter().copied().eq(0..JOBS));
     workers.into_iter().for_each(|worker| worker.join().unwrap());
     assert!(jobs.try_recv().is_err());
 }
 
-/// The end of a stream comes behind all that was sent, so that is read.
+/// The end of the stream comes after all pipelined bytes, so the node must read them to detect the
+/// disconnect.
 #[test]
-fn a_client_that_leaves_with_much_unread_takes_nothing() {
+fn disconnected_client_with_buffered_input_pops_nothing() {
     let cluster = Cluster::start();
     let mut client = dial(cluster.ports(2).client);
     client.write_all(b"BLPOP jobs 0\r\n").expect("written");
     client.write_all(&b"PING\r\n".repeat(5 << 20)).expect("written");
-    eventually("the client waits", PATIENCE, || (blocked(&cluster, 2) == 1).then_some(()));
+    eventually("the client waits", TIMEOUT, || (blocked(&cluster, 2) == 1).then_some(()));
     drop(client);
-    eventually("it is gone", PATIENCE, || (blocked(&cluster, 2) == 0).then_some(()));
+    eventually("it is gone", TIMEOUT, || (blocked(&cluster, 2) == 0).then_some(()));
     let mut pusher = cluster.connect(1);
-    assert_eq!(pusher.say("RPUSH jobs one"), "1");
-    assert_eq!(pusher.say("LPOP jobs"), "\"one\"");
+    assert_eq!(pusher.call("RPUSH jobs one"), "1");
+    assert_eq!(pusher.call("LPOP jobs"), "\"one\"");
 }
 
 #[test]
-fn acknowledging_nothing_changes_nothing() {
+fn no_op_xack_does_not_trigger_watch() {
     let cluster = Cluster::start();
     let (mut one, mut other) = (cluster.connect(1), cluster.connect(2));
-    one.say("XGROUP CREATE log readers $ MKSTREAM");
-    assert_eq!(one.say("WATCH log"), "OK");
-    assert_eq!(other.say("XACK log readers 1-1"), "0");
-    assert_eq!(one.say("MULTI"), "OK");
-    assert_eq!(one.say("SET done 1"), "QUEUED");
-    assert_eq!(one.say("EXEC"), "[OK]");
+    one.call("XGROUP CREATE log readers $ MKSTREAM");
+    assert_eq!(one.call("WATCH log"), "OK");
+    assert_eq!(other.call("XACK log readers 1-1"), "0");
+    assert_eq!(one.call("MULTI"), "OK");
+    assert_eq!(one.call("SET done 1"), "QUEUED");
+    assert_eq!(one.call("EXEC"), "[OK]");
 }
 
 #[test]
 fn clients_stuck_on_an_earlier_key_neither_fail_nor_hold_up_a_later_key() {
     let cluster = Cluster::start_with("limits: { script_time: 600s }\n");
-    cluster.connect(1).say("CONFIG SET lua-time-limit 50");
+    cluster.connect(1).call("CONFIG SET lua-time-limit 50");
     let (high, low) = (cluster.key_on(1, "high"), cluster.key_on(2, "low"));
     let line = format!("BLPOP {high} {low} 0");
-    let stuck: Vec<_> = (0..30).map(|_| begin(&cluster, 3, &line)).collect();
-    let free = begin(&cluster, 3, &format!("BLPOP {low} 0"));
+    let stuck: Vec<_> = (0..30).map(|_| start_blocked(&cluster, 3, &line)).collect();
+    let free = start_blocked(&cluster, 3, &format!("BLPOP {low} 0"));
     let _holder = hold(&cluster, 1, &high);
     let mut client = cluster.connect(1);
-    client.say(&format!("RPUSH {low} 1 2"));
+    client.call(&format!("RPUSH {low} 1 2"));
     // If each stuck client kept its turn for a second, this would time out.
-    assert_eq!(took(&free), popped(&low, 1));
-    assert_eq!(client.say("FUNCTION KILL"), "OK");
-    let reply = eventually("a stuck client is served", PATIENCE, || {
+    assert_eq!(recv_reply(&free), popped(&low, 1));
+    assert_eq!(client.call("FUNCTION KILL"), "OK");
+    let reply = eventually("a stuck client is served", TIMEOUT, || {
         stuck.iter().find_map(|one| one.try_recv().ok())
     });
     assert_eq!(reply, popped(&low, 2));
@@ -320,37 +325,37 @@ fn clients_stuck_on_an_earlier_key_neither_fail_nor_hold_up_a_later_key() {
 #[test]
 fn moves_to_an_unavailable_key_neither_fail_nor_hold_up_their_source() {
     let cluster = Cluster::start_with("limits: { script_time: 600s }\n");
-    cluster.connect(1).say("CONFIG SET lua-time-limit 50");
+    cluster.connect(1).call("CONFIG SET lua-time-limit 50");
     let (source, destination) = (cluster.key_on(2, "source"), cluster.key_on(1, "destination"));
     let line = format!("BLMOVE {source} {destination} LEFT LEFT 0");
-    let stuck: Vec<_> = (0..60).map(|_| begin(&cluster, 3, &line)).collect();
-    let free = begin(&cluster, 3, &format!("BLPOP {source} 0"));
+    let stuck: Vec<_> = (0..60).map(|_| start_blocked(&cluster, 3, &line)).collect();
+    let free = start_blocked(&cluster, 3, &format!("BLPOP {source} 0"));
     let _holder = hold(&cluster, 1, &destination);
     let mut client = cluster.connect(1);
-    client.say(&format!("RPUSH {source} 1 2"));
-    assert_eq!(took(&free), popped(&source, 1));
-    assert_eq!(client.say("FUNCTION KILL"), "OK");
-    let reply = eventually("a move completes", PATIENCE, || {
+    client.call(&format!("RPUSH {source} 1 2"));
+    assert_eq!(recv_reply(&free), popped(&source, 1));
+    assert_eq!(client.call("FUNCTION KILL"), "OK");
+    let reply = eventually("a move completes", TIMEOUT, || {
         stuck.iter().find_map(|one| one.try_recv().ok())
     });
     assert_eq!(reply, "\"2\"");
-    assert_eq!(client.say(&format!("LRANGE {destination} 0 -1")), "[\"2\"]");
+    assert_eq!(client.call(&format!("LRANGE {destination} 0 -1")), "[\"2\"]");
 }
 
 #[test]
 fn a_client_that_leaves_while_an_earlier_key_is_locked_pops_nothing() {
     let cluster = Cluster::start_with("limits: { script_time: 600s, lock_wait: 60s }\n");
-    cluster.connect(1).say("CONFIG SET lua-time-limit 0");
+    cluster.connect(1).call("CONFIG SET lua-time-limit 0");
     let (high, low) = (cluster.key_on(1, "high"), cluster.key_on(2, "low"));
     let mut leaver = dial(cluster.ports(3).client);
     leaver.write_all(format!("BLPOP {high} {low} 0\r\n").as_bytes()).unwrap();
-    eventually("the client waits", PATIENCE, || (blocked(&cluster, 3) == 1).then_some(()));
+    eventually("the client waits", TIMEOUT, || (blocked(&cluster, 3) == 1).then_some(()));
     let _holder = hold(&cluster, 1, &high);
     let mut client = cluster.connect(1);
-    client.say(&format!("RPUSH {low} job"));
-    std::thread::sleep(WHILE);
+    client.call(&format!("RPUSH {low} job"));
+    std::thread::sleep(GRACE_PERIOD);
     drop(leaver);
-    eventually("the client is gone", PATIENCE, || (blocked(&cluster, 3) == 0).then_some(()));
-    assert_eq!(client.say("FUNCTION KILL"), "OK");
-    assert_eq!(client.say(&format!("LLEN {low}")), "1");
+    eventually("the client is gone", TIMEOUT, || (blocked(&cluster, 3) == 0).then_some(()));
+    assert_eq!(client.call("FUNCTION KILL"), "OK");
+    assert_eq!(client.call(&format!("LLEN {low}")), "1");
 }

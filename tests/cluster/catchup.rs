@@ -1,26 +1,28 @@
-//! Snapshots: what is left of a log that grew long, and how a node that was away catches up.
+//! Tests of snapshots: log compaction, and how a node catches up after downtime.
 
-use crate::harness::{Client, Cluster, PARTITIONS, PATIENCE, eventually, partition_of};
+use crate::harness::{Client, Cluster, PARTITIONS, TIMEOUT, eventually, partition_of};
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Time for what writes and reads many megabytes on a busy machine.
+/// A timeout long enough to write and read many megabytes on a busy machine.
 const LONG: Duration = Duration::from_secs(90);
 
-/// What a node's log may take before snapshots are made: as little as the file allows.
+/// The log size, in bytes, that triggers snapshots. It is the smallest that the configuration
+/// allows.
 const SNAPSHOT_AFTER: u64 = 3 << 20;
 
-/// The length of the values written.
+/// The length of each value, in bytes.
 const VALUE: usize = 2_000;
 
-/// Three nodes whose partitions have three synced copies, and whose logs stay short.
+/// Configures three nodes with three synced replicas per partition and frequent log compaction.
 fn replicated() -> Cluster {
     replicated_with("segment: 1MiB, snapshot_after: 3MiB, retain: 1MiB")
 }
 
-/// Three such nodes with these settings of `replication`.
+/// Configures three nodes with three synced replicas per partition and the given `replication`
+/// settings.
 fn replicated_with(settings: &str) -> Cluster {
     let cluster = Cluster::new(3);
     let text = cluster.yaml(cluster.name(), PARTITIONS);
@@ -43,9 +45,9 @@ fn start(cluster: &mut Cluster, ids: impl IntoIterator<Item = u16>) {
     ids.iter().for_each(|id| cluster.wait_ready(*id));
 }
 
-/// Where a node keeps its data.
+/// Returns the path of a node's data directory.
 fn data(cluster: &Cluster, id: u16) -> PathBuf {
-    // Writing a file is how the harness tells its folder.
+    // Write a file to learn the path of the harness's temporary directory.
     let probe = cluster.write("probe", "");
     let folder = probe.parent().expect("a folder").join("data");
     let entries = fs::read_dir(&folder).expect("the data directory");
@@ -57,10 +59,10 @@ fn data(cluster: &Cluster, id: u16) -> PathBuf {
     all.find(own).expect("a folder of the node")
 }
 
-/// The files in a folder, with their lengths.
+/// Returns the files in a directory with their sizes in bytes.
 fn files(folder: &Path) -> Vec<(PathBuf, u64)> {
     let entries = fs::read_dir(folder).expect("a folder");
-    // A file that is renamed meanwhile is not there any more.
+    // Skip files that are renamed during the listing.
     let lengths = entries.filter_map(|entry| {
         let entry = entry.ok()?;
         Some((entry.path(), entry.metadata().ok()?.len()))
@@ -72,7 +74,7 @@ fn log_bytes(cluster: &Cluster, id: u16) -> u64 {
     files(&data(cluster, id).join("log")).iter().map(|(_, length)| length).sum()
 }
 
-/// The segment that a node writes to.
+/// Returns the path of the log segment that a node is appending to.
 fn newest_segment(cluster: &Cluster, id: u16) -> PathBuf {
     let all = files(&data(cluster, id).join("log")).into_iter().map(|(path, _)| path);
     all.filter(|path| path.extension() == Some("log".as_ref())).max().expect("a segment")
@@ -84,8 +86,8 @@ fn wait_dropped(segments: &[PathBuf]) {
     });
 }
 
-/// A figure of each of a node's replicas.
-fn figures(cluster: &Cluster, id: u16, name: &str) -> Option<Vec<u64>> {
+/// Returns the `/status` field `name` for each of a node's replicas.
+fn replica_stats(cluster: &Cluster, id: u16, name: &str) -> Option<Vec<u64>> {
     let status = cluster.status(id)?;
     let replicas = status["replicas"].as_array().filter(|all| !all.is_empty())?;
     replicas.iter().map(|replica| replica[name].as_u64()).collect()
@@ -100,12 +102,12 @@ fn value(number: usize, round: usize) -> String {
     format!("{number}:{round}:").repeat(VALUE / 4)[..VALUE].to_owned()
 }
 
-/// Writes `keys` keys, all acknowledged before it returns.
+/// Writes the keys numbered `0..keys`, and returns when all writes are acknowledged.
 fn write(client: &mut Client, keys: usize, round: usize) {
     write_these(client, &(0..keys).collect::<Vec<usize>>(), round);
 }
 
-/// The same for the keys of these numbers.
+/// Writes the keys with the given numbers, retrying until all writes are acknowledged.
 fn write_these(client: &mut Client, numbers: &[usize], round: usize) {
     for numbers in numbers.chunks(50) {
         let set = |number: &usize| format!("SET key:{number} {}", value(*number, round));
@@ -119,7 +121,7 @@ fn write_these(client: &mut Client, numbers: &[usize], round: usize) {
     }
 }
 
-/// Every key has the value of this round, read at this node.
+/// Asserts that every key, read through `client`, has the value of `round`.
 fn check(client: &mut Client, keys: usize, round: usize) {
     let numbers: Vec<usize> = (0..keys).collect();
     for numbers in numbers.chunks(50) {
@@ -132,7 +134,7 @@ fn check(client: &mut Client, keys: usize, round: usize) {
 }
 
 #[test]
-fn writing_for_long_leaves_a_short_log_and_a_restart_finds_everything() {
+fn log_stays_short_under_sustained_writes_and_restart_loses_nothing() {
     const KEYS: usize = 600;
     const ROUNDS: usize = 25;
     let mut cluster = replicated();
@@ -150,7 +152,7 @@ fn writing_for_long_leaves_a_short_log_and_a_restart_finds_everything() {
         assert!(!snapshots(&cluster, id).is_empty());
         assert!(snapshots(&cluster, id).len() <= 2 * usize::from(PARTITIONS));
     }
-    // All of it at once, in the middle of whatever it does.
+    // Kill all nodes at once, at an arbitrary point in their work.
     cluster.ids().for_each(|id| cluster.kill(id));
     start(&mut cluster, 1..=3);
     for id in cluster.ids() {
@@ -172,19 +174,20 @@ fn a_segment_that_idle_partitions_pin_is_freed_without_copying_them_all() {
     let mut client = cluster.connect(1);
     write(&mut client, KEYS, 0);
     eventually("snapshots hold everything", LONG, || {
-        client.ask(&["CLUSTER", "SNAPSHOT"]).ok()?;
+        client.query(&["CLUSTER", "SNAPSHOT"]).ok()?;
         let all = files(&data(&cluster, 1).join("snapshots")).into_iter();
         let whole = all.filter(|(path, _)| path.extension() == Some("snapshot".as_ref()));
         let lengths: Vec<u64> = whole.map(|(_, length)| length).collect();
         let is_all = lengths.iter().sum::<u64>() > (KEYS * VALUE) as u64;
-        let since: u64 = figures(&cluster, 1, "since_snapshot")?.iter().sum();
+        let since: u64 = replica_stats(&cluster, 1, "since_snapshot")?.iter().sum();
         (lengths.len() == usize::from(PARTITIONS) && is_all && since == 0).then_some(())
     });
-    // A restart ends the snapshots that are still under way: they would hold what is written next.
+    // Restart to cancel snapshots in progress, which would otherwise include the next writes.
     cluster.kill(1);
     start(&mut cluster, [1]);
     let (mut client, before) = (cluster.connect(1), snapshots(&cluster, 1));
-    // One partition writes two thirds of what it holds and the others a tenth: none is due.
+    // One partition rewrites two thirds of its data and the others a tenth, so none is due for a
+    // snapshot.
     for partition in PINNING..PARTITIONS {
         let count = if partition == PINNING { 100 } else { 15 };
         write_these(&mut client, &of(partition).take(count).collect::<Vec<usize>>(), 0);
@@ -204,7 +207,7 @@ fn a_segment_that_idle_partitions_pin_is_freed_without_copying_them_all() {
 }
 
 #[test]
-fn a_node_behind_what_memory_keeps_catches_up_from_the_log_on_disk() {
+fn node_behind_the_in_memory_log_catches_up_from_disk() {
     const KEYS: usize = 3_000;
     let mut cluster = replicated_with("segment: 1MiB, retain: 0");
     start(&mut cluster, 1..=3);
@@ -212,20 +215,21 @@ fn a_node_behind_what_memory_keeps_catches_up_from_the_log_on_disk() {
     cluster.kill(3);
     write(&mut cluster.connect(1), KEYS, 1);
     for id in [1, 2] {
-        eventually("memory keeps nothing", PATIENCE, || {
-            let logged: u64 = figures(&cluster, id, "since_snapshot")?.iter().sum();
-            let kept: u64 = figures(&cluster, id, "log_bytes")?.iter().sum();
+        eventually("memory keeps nothing", TIMEOUT, || {
+            let logged: u64 = replica_stats(&cluster, id, "since_snapshot")?.iter().sum();
+            let kept: u64 = replica_stats(&cluster, id, "log_bytes")?.iter().sum();
             (logged > (KEYS * VALUE) as u64 && kept == 0).then_some(())
         });
     }
     start(&mut cluster, [3]);
     eventually("it has caught up", LONG, || {
-        (figures(&cluster, 3, "applied")? == figures(&cluster, 1, "last")?).then_some(())
+        (replica_stats(&cluster, 3, "applied")? == replica_stats(&cluster, 1, "last")?)
+            .then_some(())
     });
     for id in cluster.ids() {
         assert!(snapshots(&cluster, id).is_empty(), "node {id}: {}", cluster.log(id));
     }
-    // Its own copies answer for the partitions that it leads.
+    // Node 3 serves the partitions that it leads from its own replicas.
     cluster.key_led_by(3, "key");
     cluster.kill(1);
     check(&mut cluster.connect(3), KEYS, 1);
@@ -241,8 +245,8 @@ fn a_leader_that_cannot_read_an_old_entry_sends_a_snapshot() {
     write(&mut cluster.connect(1), KEYS, 1);
     let damaged = value(7, 1).into_bytes();
     for id in [1, 2] {
-        eventually("memory keeps nothing", PATIENCE, || {
-            figures(&cluster, id, "log_bytes")?.iter().all(|bytes| *bytes == 0).then_some(())
+        eventually("memory keeps nothing", TIMEOUT, || {
+            replica_stats(&cluster, id, "log_bytes")?.iter().all(|bytes| *bytes == 0).then_some(())
         });
         let path = newest_segment(&cluster, id);
         let at = memchr::memmem::find(&fs::read(&path).unwrap(), &damaged).expect("the value");
@@ -255,7 +259,7 @@ fn a_leader_that_cannot_read_an_old_entry_sends_a_snapshot() {
 }
 
 #[test]
-fn a_node_that_was_away_for_long_catches_up_by_snapshot() {
+fn node_catches_up_by_snapshot_after_long_downtime() {
     const KEYS: usize = 600;
     let mut cluster = replicated();
     start(&mut cluster, 1..=3);
@@ -271,8 +275,8 @@ fn a_node_that_was_away_for_long_catches_up_by_snapshot() {
     start(&mut cluster, [3]);
     cluster.wait_log(3, &["goes on from a snapshot"]);
     check(&mut cluster.connect(3), KEYS, 11);
-    // What it has now is enough for a majority with either of the others.
-    eventually("the last word has come", PATIENCE, || {
+    // Once its snapshots are installed, node 3 can form a majority with either other node.
+    eventually("the last word has come", TIMEOUT, || {
         let log = cluster.log(3);
         (log.matches("receiving partition").count() <= log.matches("goes on from").count())
             .then_some(())
@@ -295,7 +299,7 @@ fn a_node_that_dies_while_it_makes_snapshots_loses_nothing() {
     let mut client = cluster.connect(1);
     let mut round = 0;
     for kill in 1..=KILLS {
-        // Each of its snapshots is told of; it dies at the next one or close to it.
+        // Each snapshot is logged, so the node can be killed during or near the next one.
         let told = |cluster: &Cluster| cluster.log(2).matches("snapshot of partition").count();
         let before = told(&cluster);
         while told(&cluster) < before + kill {
@@ -311,7 +315,7 @@ fn a_node_that_dies_while_it_makes_snapshots_loses_nothing() {
     let unfinished = files(&data(&cluster, 2).join("snapshots")).into_iter();
     let unfinished = unfinished.filter(|(path, _)| path.extension() == Some("part".as_ref()));
     assert!(unfinished.count() <= 1, "what was not finished was removed");
-    // Its copies are whole: with any one other node it has to serve everything.
+    // Node 2's replicas are complete: with one other node, it must serve all keys.
     cluster.kill(1);
     check(&mut cluster.connect(2), KEYS, round - 1);
 }
@@ -348,12 +352,12 @@ fn a_node_that_dies_while_it_receives_snapshots_catches_up_later() {
 }
 
 #[test]
-fn a_node_that_lost_its_disk_rejoins_under_another_name() {
+fn node_that_lost_its_disk_rejoins_with_a_new_generation() {
     const KEYS: usize = 600;
     let mut cluster = replicated();
     start(&mut cluster, 1..=3);
     let mut client = cluster.connect(1);
-    // Long enough that some logs begin behind a snapshot, and some do not.
+    // Write enough that some partitions have compacted their logs and others have not.
     (0..4).for_each(|round| write(&mut client, KEYS, round));
     let disk = data(&cluster, 3);
     cluster.kill(3);
@@ -363,12 +367,13 @@ fn a_node_that_lost_its_disk_rejoins_under_another_name() {
     let line = cluster.wait_log(3, &["rejoining with replicas of generation"]);
     let generation = line.rsplit(' ').next().expect("a number").to_owned();
     eventually("every group has replaced the replica", LONG, || {
-        // Each node has to know it: who does not would ask the lost one for its vote.
+        // Every node must apply the membership change, or it would request votes from the lost
+        // replica.
         let vote = format!("replicas 1.1, 2.1, 3.{generation} vote");
         let replaced = |id| cluster.log(id).matches(&vote).count();
         cluster.ids().all(|id| replaced(id) >= usize::from(PARTITIONS)).then_some(())
     });
-    // It makes a majority with either of the others, now and after a restart.
+    // The new replica forms a majority with either other node, before and after a restart.
     cluster.kill(1);
     check(&mut cluster.connect(3), KEYS, 4);
     write(&mut cluster.connect(3), KEYS, 5);

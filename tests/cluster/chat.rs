@@ -1,10 +1,15 @@
-//! Chat as people have it: several chat servers on one cluster, and a judge who sees only what any client sees.
+//! End-to-end tests of the chat service, with several chat servers on one cluster. The checks use
+//! only results that clients can observe.
 //!
-//! People send numbered messages while nodes and chat servers are killed, paused and cut off. In the end every
-//! acknowledged message is in its room once, all who listen have heard the same in the same order, counters are
-//! right, and who had left heard nothing of what was said afterwards.
+//! Users send numbered messages while nodes and chat servers are killed, paused and partitioned. At
+//! the end:
+//!
+//! - Every acknowledged message is in its room exactly once.
+//! - All listeners have received the same messages in the same order.
+//! - The unread counters are correct.
+//! - A user that left a room has received no message sent after leaving.
 
-use crate::harness::{Cluster, PATIENCE, Process, StopAtEnd, binary, eventually, free_port, http};
+use crate::harness::{Cluster, Process, StopOnDrop, TIMEOUT, binary, eventually, free_port, http};
 use crate::http::Api;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,10 +23,10 @@ use tungstenite::{Message, WebSocket};
 
 const PASSWORD: &str = "correct horse battery";
 
-/// How long a client waits for anything before it goes to another server.
-const MOMENT: Duration = Duration::from_secs(3);
+/// The read timeout after which a client switches to another server.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Chat servers of a cluster, which can be hurt like its nodes.
+/// The chat servers of a cluster. Tests can kill and pause them, like nodes.
 struct Servers {
     config: String,
     log: std::path::PathBuf,
@@ -47,7 +52,7 @@ impl Servers {
             ["--role", "chat", "--config", &self.config, "--listen", &listen, "--calls", "2000"];
         self.processes[at] = Some(Process::start(&args, &self.log));
         let ready = || (http(self.ports[at], "/health")?.0 == 200).then_some(());
-        eventually("the chat server is there", PATIENCE, ready);
+        eventually("the chat server is there", TIMEOUT, ready);
     }
 
     fn kill(&mut self, at: usize) {
@@ -59,35 +64,35 @@ impl Servers {
     }
 }
 
-/// A client on one of several servers, with what a browser would remember.
-struct Person {
+/// A chat client that fails over between servers and keeps its session token, as a browser would.
+struct ChatUser {
     name: String,
     ports: Vec<u16>,
     turn: usize,
     token: Option<String>,
     socket: Option<WebSocket<TcpStream>>,
-    asked: u64,
+    request_id: u64,
     told: Vec<Value>,
 }
 
-impl Person {
-    /// Makes an account and connects.
-    fn new(name: &str, ports: &[u16], turn: usize) -> Person {
-        let mut person = Person { ports: ports.to_vec(), turn, ..Person::stranger(name) };
+impl ChatUser {
+    /// Registers an account and connects.
+    fn new(name: &str, ports: &[u16], turn: usize) -> ChatUser {
+        let mut person = ChatUser { ports: ports.to_vec(), turn, ..ChatUser::anonymous(name) };
         let account = json!({ "do": "register", "name": person.name, "password": PASSWORD });
-        let session = person.insist(&account);
+        let session = person.request(&account);
         person.token = Some(session["token"].as_str().expect("a token").to_owned());
         person
     }
 
-    /// One who is not logged in.
-    fn stranger(name: &str) -> Person {
+    /// Returns a client that is not logged in.
+    fn anonymous(name: &str) -> ChatUser {
         let (ports, name, turn) = (Vec::new(), name.to_owned(), 0);
-        let (token, socket, asked, told) = Default::default();
-        Person { name, ports, turn, token, socket, asked, told }
+        let (token, socket, request_id, told) = Default::default();
+        ChatUser { name, ports, turn, token, socket, request_id, told }
     }
 
-    /// The next thing of a kind that is told.
+    /// Returns the next event of the given kind, and discards other events before it.
     #[track_caller]
     fn told(&mut self, kind: &str) -> Value {
         loop {
@@ -103,17 +108,17 @@ impl Person {
         let port = self.ports[self.turn % self.ports.len()];
         self.turn += 1;
         let stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
-        stream.set_read_timeout(Some(MOMENT)).ok()?;
+        stream.set_read_timeout(Some(READ_TIMEOUT)).ok()?;
         stream.set_nodelay(true).ok()?;
         let (socket, _) = tungstenite::client(format!("ws://127.0.0.1:{port}/ws"), stream).ok()?;
         self.socket = Some(socket);
         if let Some(token) = self.token.clone() {
-            self.try_ask(&json!({ "do": "resume", "token": token }))?;
+            self.try_request(&json!({ "do": "resume", "token": token }))?;
         }
         Some(())
     }
 
-    /// The next frame; none if the connection is lost or quiet.
+    /// Returns the next frame, or `None` if the connection is lost or the read times out.
     fn next(&mut self) -> Option<Value> {
         loop {
             match self.socket.as_mut()?.read() {
@@ -127,35 +132,35 @@ impl Person {
         }
     }
 
-    /// Asks once. None if there is no answer.
-    fn try_ask(&mut self, call: &Value) -> Option<Value> {
-        self.asked += 1;
+    /// Sends a request once. Returns the reply, or `None` if there is none.
+    fn try_request(&mut self, call: &Value) -> Option<Value> {
+        self.request_id += 1;
         let mut call = call.clone();
-        call["ask"] = json!(self.asked);
+        call["ask"] = json!(self.request_id);
         if self.socket.as_mut()?.send(Message::text(call.to_string())).is_err() {
             self.socket = None;
             return None;
         }
         loop {
             let frame = self.next()?;
-            if frame["answer"] == self.asked {
+            if frame["answer"] == self.request_id {
                 return Some(frame);
             }
             self.told.push(frame);
         }
     }
 
-    /// Asks until the answer is known, on whichever server.
-    fn insist(&mut self, call: &Value) -> Value {
+    /// Retries a request, switching servers as needed, until it gets a definite reply.
+    fn request(&mut self, call: &Value) -> Value {
         let begun = Instant::now();
         loop {
-            assert!(begun.elapsed() < 3 * PATIENCE, "{} has no answer to {call}", self.name);
+            assert!(begun.elapsed() < 3 * TIMEOUT, "{} has no answer to {call}", self.name);
             if self.socket.is_none() && self.connect().is_none() {
                 self.socket = None;
                 thread::sleep(Duration::from_millis(20));
                 continue;
             }
-            match self.try_ask(call) {
+            match self.try_request(call) {
                 Some(answer) if ["busy", "unknown"].iter().any(|word| answer["error"] == *word) => {
                 }
                 Some(answer) => return answer,
@@ -165,15 +170,15 @@ impl Person {
     }
 
     fn mine(&mut self) -> Vec<Value> {
-        self.insist(&json!({ "do": "mine" }))["mine"].as_array().expect("rooms").clone()
+        self.request(&json!({ "do": "mine" }))["mine"].as_array().expect("rooms").clone()
     }
 
-    /// All messages of a room.
+    /// Returns the number and text of every message in a room.
     fn history(&mut self, room: &str) -> Vec<(u64, String)> {
         let (mut all, mut after) = (Vec::new(), 0);
         loop {
             let page = json!({ "do": "history", "room": room, "after": after, "limit": 100 });
-            let page = self.insist(&page);
+            let page = self.request(&page);
             let messages = page["messages"].as_array().expect("messages");
             for message in messages {
                 after = message["number"].as_u64().expect("a number");
@@ -186,50 +191,52 @@ impl Person {
     }
 }
 
-/// The call to hear a room behind a message.
+/// Returns a request that subscribes to a room's messages with numbers above `after`.
 fn watch(room: &str, after: u64) -> Value {
     json!({ "do": "watch", "rooms": [{ "room": room, "after": after, "changes": 0 }] })
 }
 
-/// Hears a room until it is told to stop and nothing comes any more. Returns numbers and texts.
-fn listen(mut person: Person, room: &str, stop: &AtomicBool) -> Vec<(u64, String)> {
-    let mut heard: Vec<(u64, String)> = Vec::new();
+/// Receives a room's messages until `stop` is set and no more arrive. Returns their numbers and
+/// texts.
+fn listen(mut person: ChatUser, room: &str, stop: &AtomicBool) -> Vec<(u64, String)> {
+    let mut received: Vec<(u64, String)> = Vec::new();
     while !stop.load(Ordering::Relaxed) || person.socket.is_some() {
         if person.socket.is_none() {
-            let after = heard.last().map_or(0, |(number, _)| *number);
-            person.insist(&watch(room, after));
+            let after = received.last().map_or(0, |(number, _)| *number);
+            person.request(&watch(room, after));
         }
-        // Quiet for a moment is as good as lost: what was heard is said to the next server.
+        // Treat a read timeout as a lost connection, and resume on the next server after the last
+        // received message.
         let told = match person.told.is_empty() {
             true => person.next(),
             false => Some(person.told.remove(0)),
         };
         if let Some(told) = told.filter(|told| told["tell"] == "message") {
             let number = told["number"].as_u64().expect("a number");
-            heard.push((number, told["text"].as_str().expect("a text").to_owned()));
+            received.push((number, told["text"].as_str().expect("a text").to_owned()));
         }
     }
-    heard
+    received
 }
 
-/// Once more after the end: what came while nobody listened.
+/// Reconnects after the test and appends the messages that the listener has not yet received.
 fn complete(
-    mut heard: Vec<(u64, String)>,
+    mut received: Vec<(u64, String)>,
     room: &str,
     ports: &[u16],
     token: &str,
 ) -> Vec<(u64, String)> {
     let (token, ports) = (Some(token.to_owned()), ports.to_vec());
-    let mut person = Person { token, ports, ..Person::stranger("again") };
-    let after = heard.last().map_or(0, |(number, _)| *number);
-    person.insist(&watch(room, after));
+    let mut person = ChatUser { token, ports, ..ChatUser::anonymous("again") };
+    let after = received.last().map_or(0, |(number, _)| *number);
+    person.request(&watch(room, after));
     let told = std::mem::take(&mut person.told);
     let rest = told.into_iter().chain(std::iter::from_fn(|| person.next()));
     for told in rest.filter(|told| told["tell"] == "message") {
         let number = told["number"].as_u64().expect("a number");
-        heard.push((number, told["text"].as_str().expect("a text").to_owned()));
+        received.push((number, told["text"].as_str().expect("a text").to_owned()));
     }
-    heard
+    received
 }
 
 fn from_environment(name: &str, otherwise: u64) -> u64 {
@@ -237,39 +244,42 @@ fn from_environment(name: &str, otherwise: u64) -> u64 {
 }
 
 #[test]
-fn people_talk_on_whatever_dies() {
+fn chat_loses_no_messages_under_faults() {
     const ROOMS: [&str; 3] = ["general", "日本語", "a room/with?odd#characters"];
     let seconds = from_environment("QUORATE_FAULT_SECONDS", 12);
     let mut seed = from_environment("QUORATE_FAULT_SEED", 1);
     let mut cluster = Cluster::start_networked();
     let mut servers = Servers::start(&cluster, 2);
     let ports = servers.ports.clone();
-    let mut founder = Person::new("founder", &ports, 0);
+    let mut founder = ChatUser::new("founder", &ports, 0);
     for room in ROOMS {
-        founder.insist(&json!({ "do": "create", "room": room }));
+        founder.request(&json!({ "do": "create", "room": room }));
     }
-    let (stop, hush, clock) = (AtomicBool::new(false), AtomicBool::new(false), AtomicU64::new(0));
-    let (mut sent, mut heard) = (Vec::new(), Vec::new());
+    let (stop, stop_sending, clock) =
+        (AtomicBool::new(false), AtomicBool::new(false), AtomicU64::new(0));
+    let (mut sent, mut received) = (Vec::new(), Vec::new());
     thread::scope(|scope| {
-        let _stops = (StopAtEnd(&stop), StopAtEnd(&hush));
+        let _stops = (StopOnDrop(&stop), StopOnDrop(&stop_sending));
         let mut senders = Vec::new();
         let mut listeners = Vec::new();
         for (at, room) in ROOMS.iter().enumerate() {
             for number in 0..2 {
-                let mut person = Person::new(&format!("sender {at} {number}"), &ports, at + number);
-                person.insist(&json!({ "do": "join", "room": room }));
-                let (hush, clock) = (&hush, &clock);
+                let mut person =
+                    ChatUser::new(&format!("sender {at} {number}"), &ports, at + number);
+                person.request(&json!({ "do": "join", "room": room }));
+                let (stop_sending, clock) = (&stop_sending, &clock);
                 senders.push(scope.spawn(move || {
                     let mut stored = Vec::new();
                     for count in 0.. {
-                        if hush.load(Ordering::Relaxed) {
+                        if stop_sending.load(Ordering::Relaxed) {
                             break;
                         }
                         let moment = clock.fetch_add(1, Ordering::SeqCst);
                         let text = format!("{moment} {number} {count}");
                         let id = format!("{count}");
-                        let answer = person
-                            .insist(&json!({ "do": "send", "room": room, "id": id, "text": text }));
+                        let answer = person.request(
+                            &json!({ "do": "send", "room": room, "id": id, "text": text }),
+                        );
                         assert!(answer["number"].is_u64(), "{answer}");
                         stored.push(text);
                         thread::sleep(Duration::from_millis(5));
@@ -278,23 +288,23 @@ fn people_talk_on_whatever_dies() {
                 }));
             }
             for number in 0..2 {
-                let mut person = Person::new(&format!("listener {at} {number}"), &ports, number);
-                person.insist(&json!({ "do": "join", "room": room }));
+                let mut person = ChatUser::new(&format!("listener {at} {number}"), &ports, number);
+                person.request(&json!({ "do": "join", "room": room }));
                 let (stop, token) = (&stop, person.token.clone().expect("a token"));
                 listeners.push(scope.spawn(move || (*room, token, listen(person, room, stop))));
             }
         }
-        // One who leaves: it hears nothing of what is said after that was acknowledged.
-        let mut leaver = Person::new("leaver", &ports, 0);
-        leaver.insist(&json!({ "do": "join", "room": ROOMS[0] }));
-        leaver.insist(&watch(ROOMS[0], 0));
-        let mut other_door = Person::new("unused", &ports, 1);
-        other_door.token = leaver.token.clone();
-        other_door.socket = None;
+        // A user that leaves must receive no message sent after the leave was acknowledged.
+        let mut leaver = ChatUser::new("leaver", &ports, 0);
+        leaver.request(&json!({ "do": "join", "room": ROOMS[0] }));
+        leaver.request(&watch(ROOMS[0], 0));
+        let mut second_connection = ChatUser::new("unused", &ports, 1);
+        second_connection.token = leaver.token.clone();
+        second_connection.socket = None;
         let clock = &clock;
         let left = scope.spawn(move || {
             thread::sleep(Duration::from_millis(1_500));
-            other_door.insist(&json!({ "do": "leave", "room": ROOMS[0] }));
+            second_connection.request(&json!({ "do": "leave", "room": ROOMS[0] }));
             clock.load(Ordering::SeqCst)
         });
         let mut late = Vec::new();
@@ -315,7 +325,7 @@ fn people_talk_on_whatever_dies() {
 
         let end = Instant::now() + Duration::from_secs(seconds);
         while Instant::now() < end {
-            // A generator of Lehmer's: the same seed breaks the same.
+            // A linear congruential generator, so the same seed injects the same faults.
             seed = seed.wrapping_mul(48_271).wrapping_add(11) % 0x7fff_ffff;
             let (id, server) = ((seed / 8 % 3) as u16 + 1, (seed / 32 % 2) as usize);
             let rest = || thread::sleep(Duration::from_millis(1_500));
@@ -351,10 +361,10 @@ fn people_talk_on_whatever_dies() {
             }
             thread::sleep(Duration::from_millis(700));
         }
-        hush.store(true, Ordering::Relaxed);
+        stop_sending.store(true, Ordering::Relaxed);
         sent.extend(senders.into_iter().map(|sender| sender.join().expect("it sends")));
         stop.store(true, Ordering::Relaxed);
-        heard.extend(listeners.into_iter().map(|one| one.join().expect("it listens")));
+        received.extend(listeners.into_iter().map(|one| one.join().expect("it listens")));
     });
     let mut rooms: BTreeMap<&str, Vec<(u64, String)>> = BTreeMap::new();
     for room in ROOMS {
@@ -375,11 +385,11 @@ fn people_talk_on_whatever_dies() {
     let found: usize = rooms.values().map(Vec::len).sum();
     assert_eq!(found, total, "all that is there was acknowledged: senders insist");
     thread::scope(|scope| {
-        for (room, token, heard) in heard {
+        for (room, token, received) in received {
             let (rooms, ports) = (&rooms, &ports);
             scope.spawn(move || {
-                let heard = complete(heard, room, ports, &token);
-                assert_eq!(heard, rooms[room], "what one heard of {room}, and what is there");
+                let received = complete(received, room, ports, &token);
+                assert_eq!(received, rooms[room], "what one heard of {room}, and what is there");
             });
         }
     });
@@ -393,15 +403,15 @@ fn people_talk_on_whatever_dies() {
     assert!(!log.contains(PASSWORD) && !log.contains("panicked"), "{log}");
 }
 
-/// A conversation from the terminal, whose server dies in the middle.
+/// The terminal client's server is killed in the middle of a conversation.
 #[test]
-fn the_terminal_goes_on_with_another_server() {
+fn terminal_client_fails_over_to_another_server() {
     let cluster = Cluster::start();
     let mut servers = Servers::start(&cluster, 2);
     let [first, second] = [0, 1].map(|at| format!("127.0.0.1:{}", servers.ports[at]));
-    let mut bob = Person::new("bob", &servers.ports, 1);
-    bob.insist(&json!({ "do": "create", "room": "general" }));
-    bob.insist(&watch("general", 0));
+    let mut bob = ChatUser::new("bob", &servers.ports, 1);
+    bob.request(&json!({ "do": "create", "room": "general" }));
+    bob.request(&watch("general", 0));
     let talk = |password: &str, more: &[&str]| {
         let mut command = Command::new(binary());
         command.args([
@@ -446,46 +456,48 @@ fn the_terminal_goes_on_with_another_server() {
     assert!(why.contains("the name or the password is wrong"), "{why}");
 }
 
-/// Who was away for more changes than a reading holds, or has left meanwhile.
+/// Covers a client that misses more changes than one read returns, and a user that leaves a room
+/// meanwhile.
 #[test]
-fn long_absences_change_nothing() {
+fn clients_catch_up_correctly_after_long_gaps() {
     let cluster = Cluster::start();
     let servers = Servers::start(&cluster, 2);
-    let mut ann = Person::new("ann", &servers.ports, 0);
-    let mut bob = Person::new("bob", &servers.ports, 1);
-    ann.insist(&json!({ "do": "create", "room": "general" }));
-    bob.insist(&json!({ "do": "join", "room": "general" }));
-    bob.insist(&watch("general", 0));
-    let say = |person: &mut Person, id: &str| {
+    let mut ann = ChatUser::new("ann", &servers.ports, 0);
+    let mut bob = ChatUser::new("bob", &servers.ports, 1);
+    ann.request(&json!({ "do": "create", "room": "general" }));
+    bob.request(&json!({ "do": "join", "room": "general" }));
+    bob.request(&watch("general", 0));
+    let say = |person: &mut ChatUser, id: &str| {
         let said = json!({ "do": "send", "room": "general", "id": id, "text": id });
-        person.insist(&said)["number"].as_u64().expect("a number")
+        person.request(&said)["number"].as_u64().expect("a number")
     };
     say(&mut ann, "first");
     assert_eq!(bob.told("message")["text"], "first");
 
-    // Bob's server stands still while a lot happens, and he leaves by another door.
+    // Bob's server is paused during many edits, and Bob leaves the room through the other server.
     servers.processes[1].as_ref().expect("it runs").signal("STOP");
     for count in 0..150 {
         let text = format!("first, edited {count}");
-        ann.insist(&json!({ "do": "edit", "room": "general", "number": 1, "text": text }));
+        ann.request(&json!({ "do": "edit", "room": "general", "number": 1, "text": text }));
     }
     let (ports, token) = (vec![servers.ports[0]], bob.token.clone());
-    let mut door = Person { ports, token, ..Person::stranger("bob") };
-    door.insist(&json!({ "do": "leave", "room": "general" }));
+    let mut door = ChatUser { ports, token, ..ChatUser::anonymous("bob") };
+    door.request(&json!({ "do": "leave", "room": "general" }));
     say(&mut ann, "secret");
     servers.processes[1].as_ref().expect("it runs").signal("CONT");
     while let Some(told) = bob.next() {
         assert_ne!(told["tell"], "message", "he has left: {told}");
     }
 
-    // One message of many is edited, and one deleted: who comes back sees them so, once and in order.
+    // Edit one of many messages and delete another. A client that catches up sees the final state,
+    // with each message once and in order.
     for count in 0..250 {
         say(&mut ann, &format!("{count}"));
     }
-    ann.insist(&json!({ "do": "edit", "room": "general", "number": 200, "text": "new" }));
-    ann.insist(&json!({ "do": "edit", "room": "general", "number": 201, "text": "password" }));
-    ann.insist(&json!({ "do": "delete", "room": "general", "number": 201 }));
-    ann.insist(&watch("general", 0));
+    ann.request(&json!({ "do": "edit", "room": "general", "number": 200, "text": "new" }));
+    ann.request(&json!({ "do": "edit", "room": "general", "number": 201, "text": "password" }));
+    ann.request(&json!({ "do": "delete", "room": "general", "number": 201 }));
+    ann.request(&watch("general", 0));
     let mut texts = BTreeMap::new();
     while let Some(told) = if ann.told.is_empty() { ann.next() } else { Some(ann.told.remove(0)) } {
         assert!(!told.to_string().contains("password"), "it was deleted: {told}");
@@ -507,92 +519,92 @@ fn long_absences_change_nothing() {
         (251, &json!("first, edited 149"), &json!("new"))
     );
 
-    // A message is the same after its writer has left and come back.
+    // A resent message is still deduplicated after its sender has left and rejoined the room.
     let number = say(&mut ann, "again");
-    ann.insist(&json!({ "do": "leave", "room": "general" }));
-    ann.insist(&json!({ "do": "join", "room": "general" }));
+    ann.request(&json!({ "do": "leave", "room": "general" }));
+    ann.request(&json!({ "do": "join", "room": "general" }));
     assert_eq!(say(&mut ann, "again"), number);
 }
 
-/// What users do is to concern nobody else.
+/// One user's actions must not affect unrelated users.
 #[test]
-fn users_do_not_stand_in_each_others_way() {
+fn users_are_isolated_from_each_other() {
     let cluster = Cluster::start();
     let servers = Servers::start(&cluster, 1);
     let [mut ann, mut bob, mut eve] =
-        ["ann", "bob", "eve"].map(|name| Person::new(name, &servers.ports, 0));
-    let direct = ann.insist(&json!({ "do": "direct", "with": "bob" }))["room"].clone();
+        ["ann", "bob", "eve"].map(|name| ChatUser::new(name, &servers.ports, 0));
+    let direct = ann.request(&json!({ "do": "direct", "with": "bob" }))["room"].clone();
     let said = json!({ "do": "send", "room": direct, "id": "1", "text": "psst" });
-    assert_eq!(ann.insist(&said)["number"], 1);
-    // Nobody else learns of it, or has a word in it.
-    let rooms = eve.insist(&json!({ "do": "rooms" }));
+    assert_eq!(ann.request(&said)["number"], 1);
+    // Other users can neither discover nor use the direct room.
+    let rooms = eve.request(&json!({ "do": "rooms" }));
     assert_eq!(rooms["rooms"], json!([]));
     for call in ["typing", "members", "history"] {
         assert_eq!(
-            eve.insist(&json!({ "do": call, "room": direct }))["error"],
+            eve.request(&json!({ "do": call, "room": direct }))["error"],
             "forbidden",
             "{call}"
         );
     }
-    // Who has left it is called back by the next message.
-    bob.insist(&json!({ "do": "leave", "room": direct }));
+    // A user that left a direct room rejoins it when the next message arrives.
+    bob.request(&json!({ "do": "leave", "room": direct }));
     assert_eq!(bob.mine().len(), 0);
-    ann.insist(&json!({ "do": "send", "room": direct, "id": "2", "text": "still there?" }));
+    ann.request(&json!({ "do": "send", "room": direct, "id": "2", "text": "still there?" }));
     assert_eq!((bob.mine().len(), &bob.mine()[0]["unread"]), (1, &json!(2)));
 
-    // Comings and goings in one room, while others talk in another one of the same shard.
+    // Joins and leaves in one room must not delay messages in another room of the same shard.
     for room in ["busy", "calm"] {
-        eve.insist(&json!({ "do": "create", "room": room }));
+        eve.request(&json!({ "do": "create", "room": room }));
     }
-    ann.insist(&json!({ "do": "join", "room": "calm" }));
+    ann.request(&json!({ "do": "join", "room": "calm" }));
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
-        let _stops = StopAtEnd(&stop);
+        let _stops = StopOnDrop(&stop);
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
-                bob.insist(&json!({ "do": "join", "room": "busy" }));
-                bob.insist(&json!({ "do": "send", "room": "busy", "id": "x", "text": "x" }));
-                bob.insist(&json!({ "do": "leave", "room": "busy" }));
+                bob.request(&json!({ "do": "join", "room": "busy" }));
+                bob.request(&json!({ "do": "send", "room": "busy", "id": "x", "text": "x" }));
+                bob.request(&json!({ "do": "leave", "room": "busy" }));
             }
         });
         for count in 0..100 {
             let begun = Instant::now();
             let said =
                 json!({ "do": "send", "room": "calm", "id": format!("{count}"), "text": "calm" });
-            assert_eq!(ann.insist(&said)["number"], count + 1);
-            assert!(begun.elapsed() < PATIENCE / 4, "message {count} took {:?}", begun.elapsed());
+            assert_eq!(ann.request(&said)["number"], count + 1);
+            assert!(begun.elapsed() < TIMEOUT / 4, "message {count} took {:?}", begun.elapsed());
         }
     });
-    // Own messages are read, wherever they stand.
+    // A user's own messages count as read, even beyond the read marker.
     let say = |id: &str| json!({ "do": "send", "room": "calm", "id": id, "text": id });
-    eve.insist(&say("a"));
-    eve.insist(&say("b"));
-    ann.insist(&say("c"));
-    ann.insist(&json!({ "do": "read", "room": "calm", "number": 102 }));
+    eve.request(&say("a"));
+    eve.request(&say("b"));
+    ann.request(&say("c"));
+    ann.request(&json!({ "do": "read", "room": "calm", "number": 102 }));
     let calm = ann.mine().into_iter().find(|room| room["room"] == "calm").expect("her room");
     assert_eq!(calm["unread"], 0);
 }
 
-/// What lies in the cluster opens no account, and neither do logs.
+/// Neither the stored data nor the logs contain a password or session token.
 #[test]
-fn nothing_secret_lies_about() {
+fn no_secret_is_stored_or_logged() {
     let cluster = Cluster::start();
     let servers = Servers::start(&cluster, 1);
-    let mut ann = Person::new("Ann", &servers.ports, 0);
+    let mut ann = ChatUser::new("Ann", &servers.ports, 0);
     let token = ann.token.clone().expect("a token");
-    ann.insist(&json!({ "do": "create", "room": "general" }));
+    ann.request(&json!({ "do": "create", "room": "general" }));
     let wrong = json!({ "do": "log_in", "name": "ann", "password": "wrong password" });
-    let mut stranger = Person::new("stranger", &servers.ports, 0);
+    let mut stranger = ChatUser::new("stranger", &servers.ports, 0);
     (stranger.token, stranger.socket) = (None, None);
-    assert_eq!(stranger.insist(&wrong)["error"], "unauthorized");
-    assert_eq!(stranger.insist(&json!({ "do": "mine" }))["error"], "unauthorized");
+    assert_eq!(stranger.request(&wrong)["error"], "unauthorized");
+    assert_eq!(stranger.request(&json!({ "do": "mine" }))["error"], "unauthorized");
     let mut client = cluster.connect(1);
     let (mut cursor, mut dumps) = ("0".to_owned(), 0);
     loop {
-        let reply = client.say(&format!("SCAN {cursor} COUNT 1000"));
+        let reply = client.call(&format!("SCAN {cursor} COUNT 1000"));
         let words: Vec<&str> = reply.split('"').skip(1).step_by(2).collect();
         for key in &words[1..] {
-            let value = client.say(&format!("DUMP {key}"));
+            let value = client.call(&format!("DUMP {key}"));
             assert!(!value.contains(PASSWORD) && !value.contains(&token), "{key}");
             assert!(!key.contains(&token), "{key}");
             dumps += 1;
@@ -608,9 +620,9 @@ fn nothing_secret_lies_about() {
     }
 }
 
-/// A day of two users over HTTP, in which every described operation is asked for.
+/// Two users exercise every operation in the OpenAPI document over HTTP.
 #[test]
-fn what_is_described_is_served() {
+fn every_openapi_operation_is_served() {
     let cluster = Cluster::start();
     let servers = Servers::start(&cluster, 1);
     let api = Api::at(servers.ports[0]);
@@ -618,7 +630,7 @@ fn what_is_described_is_served() {
     let ask = |token: &str, method: &str, path: &str, body: Value| -> (u16, Value) {
         let head = format!("Bearer {token}");
         let headers = [("authorization", head.as_str()), ("content-type", "application/json")];
-        let answer = api.ask(method, path, &headers, body.to_string().as_bytes());
+        let answer = api.send(method, path, &headers, body.to_string().as_bytes());
         asked.borrow_mut().insert(format!("{method} {}", path.split('?').next().expect("a path")));
         (answer.status, answer.json())
     };
@@ -630,7 +642,7 @@ fn what_is_described_is_served() {
     };
     let ann = token(ask("", "POST", "/api/users", account("Ann")));
     let bob = token(ask("", "POST", "/api/users", account("bob")));
-    // Who has made it may ask again, and nobody else.
+    // Registration can be repeated with the same password, but fails with a different one.
     assert_eq!(ask("", "POST", "/api/users", account("ann")).0, 200);
     let other = json!({ "name": "ann", "password": "another password" });
     assert_eq!(ask("", "POST", "/api/users", other).0, 409);

@@ -1,12 +1,12 @@
-//! Tables of several storage classes in one cluster: who finds what where, what crosses classes, and
-//! what is synced when.
+//! Tests of tables with different storage classes in one cluster: routing, operations across
+//! classes, and when writes are synced.
 
-use crate::count::{Said, said};
-use crate::harness::{Client, Cluster, PATIENCE, StopAtEnd, eventually, partition_of};
+use crate::audit::{WriteOutcome, outcome};
+use crate::harness::{Client, Cluster, StopOnDrop, TIMEOUT, eventually, partition_of};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Table 0 is kept by three nodes and synced, as all that are not named; table 1 is a cache; tables
-/// 2 and 3 are synced within the second.
+/// The test tables. Table 0, like every unlisted table, has three synced replicas. Table 1 is an
+/// in-memory cache. Tables 2 and 3 are synced within a second.
 const CLASSES: &str = "tables:
   - { index: 1, name: cache, replicas: 1, durability: none }
   - { index: 2, durability: interval }
@@ -15,26 +15,26 @@ const CLASSES: &str = "tables:
 
 fn start() -> Cluster {
     let cluster = Cluster::start_with(CLASSES);
-    cluster.ids().for_each(|id| wait_led(&cluster, id));
+    cluster.ids().for_each(|id| wait_for_leaders(&cluster, id));
     cluster
 }
 
-/// Waits until every partition of every class answers a node's questions.
+/// Waits until the node can reach a leader of every partition of every storage class.
 #[track_caller]
-fn wait_led(cluster: &Cluster, id: u16) {
+fn wait_for_leaders(cluster: &Cluster, id: u16) {
     for table in 0..=3 {
-        let mut client = on(cluster, id, table);
-        eventually(&format!("table {table} is led"), PATIENCE, || {
-            client.say("DBSIZE").parse::<u64>().ok()
+        let mut client = on_table(cluster, id, table);
+        eventually(&format!("table {table} is led"), TIMEOUT, || {
+            client.call("DBSIZE").parse::<u64>().ok()
         });
     }
 }
 
-/// A connection to a node that works on a table.
+/// Connects to a node and selects `table`.
 #[track_caller]
-fn on(cluster: &Cluster, id: u16, table: u8) -> Client {
+fn on_table(cluster: &Cluster, id: u16, table: u8) -> Client {
     let mut client = cluster.connect(id);
-    assert_eq!(client.say(&format!("SELECT {table}")), "OK");
+    assert_eq!(client.call(&format!("SELECT {table}")), "OK");
     client
 }
 
@@ -45,28 +45,28 @@ fn words(reply: &str) -> Vec<String> {
 }
 
 #[test]
-fn every_table_is_found_where_it_lies() {
+fn every_node_routes_to_tables_of_every_class() {
     let cluster = start();
     let keys = cluster.keys_everywhere("found", 2);
     for table in 0..=3 {
-        let mut client = on(&cluster, 1, table);
+        let mut client = on_table(&cluster, 1, table);
         client.mset_all(&keys, &format!("of-{table}")).expect("MSET");
-        assert_eq!(client.say("SET own x"), "OK");
+        assert_eq!(client.call("SET own x"), "OK");
     }
     for id in cluster.ids() {
         for table in 0..=3 {
-            let mut client = on(&cluster, id, table);
+            let mut client = on_table(&cluster, id, table);
             let value = Some(format!("of-{table}"));
             assert!(client.mget(&keys).expect("MGET").iter().all(|held| *held == value));
-            assert_eq!(client.say(&format!("GET {}", keys[1])), format!("\"of-{table}\""));
-            assert_eq!(client.say("DBSIZE"), "7");
+            assert_eq!(client.call(&format!("GET {}", keys[1])), format!("\"of-{table}\""));
+            assert_eq!(client.call("DBSIZE"), "7");
             let mut all = keys.clone();
             all.push("own".to_owned());
             all.sort();
-            assert_eq!(words(&client.say("KEYS *")), all);
+            assert_eq!(words(&client.call("KEYS *")), all);
             let (mut cursor, mut scanned) = ("0".to_owned(), Vec::new());
             loop {
-                let page = client.say(&format!("SCAN {cursor} COUNT 100"));
+                let page = client.call(&format!("SCAN {cursor} COUNT 100"));
                 let mut texts = page.split('"').skip(1).step_by(2).map(str::to_owned);
                 cursor = texts.next().expect("a cursor");
                 scanned.extend(texts);
@@ -76,58 +76,64 @@ fn every_table_is_found_where_it_lies() {
             }
             scanned.sort();
             assert_eq!(scanned, all, "node {id}, table {table}");
-            assert!(all.contains(&words(&client.say("RANDOMKEY"))[0]));
+            assert!(all.contains(&words(&client.call("RANDOMKEY"))[0]));
         }
     }
-    // Each class is emptied by itself, and all of them together.
-    let mut cache = on(&cluster, 2, 1);
-    assert_eq!(cache.say("FLUSHDB"), "OK");
-    assert_eq!((cache.say("DBSIZE"), on(&cluster, 3, 2).say("DBSIZE")), ("0".into(), "7".into()));
-    assert_eq!(cache.say("FLUSHALL"), "OK");
+    // `FLUSHDB` clears one table, and `FLUSHALL` clears the tables of all classes.
+    let mut cache = on_table(&cluster, 2, 1);
+    assert_eq!(cache.call("FLUSHDB"), "OK");
+    assert_eq!(
+        (cache.call("DBSIZE"), on_table(&cluster, 3, 2).call("DBSIZE")),
+        ("0".into(), "7".into())
+    );
+    assert_eq!(cache.call("FLUSHALL"), "OK");
     for table in 0..=3 {
-        assert_eq!(on(&cluster, 3, table).say("DBSIZE"), "0");
+        assert_eq!(on_table(&cluster, 3, table).call("DBSIZE"), "0");
     }
-    cluster.wait_at_rest();
+    cluster.wait_idle();
 }
 
 #[test]
-fn keys_move_between_classes_or_it_is_said_why_not() {
+fn cross_class_commands_succeed_or_explain_the_error() {
     let cluster = start();
     let mut client = cluster.connect(1);
     let key = cluster.key_on(3, "moved");
-    assert_eq!(client.say(&format!("SET {key} 1 EX 1000")), "OK");
-    assert_eq!(client.say(&format!("MOVE {key} 1")), "1");
-    assert_eq!(client.say(&format!("EXISTS {key}")), "0");
-    let mut cache = on(&cluster, 2, 1);
-    assert_eq!(cache.say(&format!("GET {key}")), "\"1\"");
-    assert_ne!(cache.say(&format!("TTL {key}")), "-1");
-    assert_eq!(cache.say(&format!("COPY {key} {key} DB 2")), "1");
-    assert_eq!(cache.say(&format!("COPY {key} {key} DB 2")), "0");
-    let mut interval = on(&cluster, 3, 2);
-    assert_eq!(interval.say(&format!("GET {key}")), "\"1\"");
-    // Tables of one class change places, those of two do not.
-    assert_eq!(interval.say("SWAPDB 2 3"), "OK");
-    assert_eq!(interval.say("DBSIZE"), "0");
-    assert_eq!(on(&cluster, 1, 3).say(&format!("GET {key}")), "\"1\"");
-    // Whoever wrote to a table that is not synced cannot be sure of any disk.
-    assert_eq!(client.say("WAITAOF 0 1 0"), "[0 0]");
-    let refused = client.say("SWAPDB 0 2");
+    assert_eq!(client.call(&format!("SET {key} 1 EX 1000")), "OK");
+    assert_eq!(client.call(&format!("MOVE {key} 1")), "1");
+    assert_eq!(client.call(&format!("EXISTS {key}")), "0");
+    let mut cache = on_table(&cluster, 2, 1);
+    assert_eq!(cache.call(&format!("GET {key}")), "\"1\"");
+    assert_ne!(cache.call(&format!("TTL {key}")), "-1");
+    assert_eq!(cache.call(&format!("COPY {key} {key} DB 2")), "1");
+    assert_eq!(cache.call(&format!("COPY {key} {key} DB 2")), "0");
+    let mut interval = on_table(&cluster, 3, 2);
+    assert_eq!(interval.call(&format!("GET {key}")), "\"1\"");
+    // `SWAPDB` works within a storage class, but not across classes.
+    assert_eq!(interval.call("SWAPDB 2 3"), "OK");
+    assert_eq!(interval.call("DBSIZE"), "0");
+    assert_eq!(on_table(&cluster, 1, 3).call(&format!("GET {key}")), "\"1\"");
+    // This client has written to a table that is not synced, so `WAITAOF` cannot confirm any disk.
+    assert_eq!(client.call("WAITAOF 0 1 0"), "[0 0]");
+    let refused = client.call("SWAPDB 0 2");
     assert!(refused.starts_with("-ERR") && refused.contains("storage classes"), "{refused}");
-    // A transaction may touch all of them, and watch one while it changes another.
-    assert_eq!(cache.say(&format!("WATCH {key}")), "OK");
+    // A transaction can span all classes, and can watch a key in one class while it writes to
+    // another.
+    assert_eq!(cache.call(&format!("WATCH {key}")), "OK");
     for line in ["MULTI", "SELECT 0", &format!("INCR {key}"), "SELECT 3", &format!("INCR {key}")] {
-        let reply = cache.say(line);
+        let reply = cache.call(line);
         assert!(["OK", "QUEUED"].contains(&reply.as_str()), "{line}: {reply}");
     }
-    assert_eq!(on(&cluster, 3, 1).say(&format!("SET {key} 5")), "OK");
-    assert_eq!(cache.say("EXEC"), "nil");
-    assert_eq!(client.say(&format!("GET {key}")), "nil");
-    cluster.wait_at_rest();
+    assert_eq!(on_table(&cluster, 3, 1).call(&format!("SET {key} 5")), "OK");
+    assert_eq!(cache.call("EXEC"), "nil");
+    assert_eq!(client.call(&format!("GET {key}")), "nil");
+    cluster.wait_idle();
 }
 
-/// Three keys of two synced partitions and a cache are set to one number by each transaction, while
-/// the node of the cache's partition is killed and started again and again. The cache may forget;
-/// the others agree, lose nothing, and nothing is left open.
+/// Each transaction writes the same number to three keys: two in synced partitions and one in a
+/// cache. Meanwhile, the node with the cache partition is repeatedly killed and restarted.
+///
+/// The cache may lose its key. The synced keys must stay equal and lose no write, and no
+/// transaction may stay open.
 #[test]
 fn a_cache_node_restarted_amid_mixed_transactions_leaves_nothing_behind() {
     const RESTARTS: usize = 3;
@@ -135,7 +141,7 @@ fn a_cache_node_restarted_amid_mixed_transactions_leaves_nothing_behind() {
     let keys: Vec<String> = (1..=3).map(|id| cluster.key_on(id, "mixed")).collect();
     let stop = AtomicBool::new(false);
     let ports: Vec<u16> = cluster.ids().map(|id| cluster.ports(id).client).collect();
-    let write = |client: &mut Client, n: u64| -> Said {
+    let write = |client: &mut Client, n: u64| -> WriteOutcome {
         let [a, b, cached] = &keys[..] else { panic!("three keys") };
         for line in [
             "SELECT 0".to_owned(),
@@ -145,37 +151,37 @@ fn a_cache_node_restarted_amid_mixed_transactions_leaves_nothing_behind() {
             "SELECT 1".to_owned(),
             format!("SET {cached} {n}"),
         ] {
-            let reply = client.say(&line);
+            let reply = client.call(&line);
             if !["OK", "QUEUED"].contains(&reply.as_str()) {
-                client.say("DISCARD");
-                return Said::Refused;
+                client.call("DISCARD");
+                return WriteOutcome::Refused;
             }
         }
-        said("EXEC", client.ask(&["EXEC"]))
+        outcome("EXEC", client.query(&["EXEC"]))
     };
     std::thread::scope(|scope| {
-        let at_end = StopAtEnd(&stop);
+        let at_end = StopOnDrop(&stop);
         let writer = scope.spawn(|| {
             let mut client = Client::connect(ports[0], crate::harness::Protocol::Resp2).unwrap();
             let (mut n, mut done, mut unknown) = (0, 0, Vec::new());
             while !stop.load(Ordering::Relaxed) {
                 n += 1;
                 match write(&mut client, n) {
-                    Said::Done(_) => (done, unknown) = (n, Vec::new()),
-                    Said::Refused => {}
-                    Said::Unknown => unknown.push(n),
+                    WriteOutcome::Done(_) => (done, unknown) = (n, Vec::new()),
+                    WriteOutcome::Refused => {}
+                    WriteOutcome::Unknown => unknown.push(n),
                 }
             }
             (done, unknown)
         });
         let mut reader = cluster.connect(2);
         for _ in 0..RESTARTS {
-            let before = reader.say(&format!("GET {}", keys[0]));
-            eventually("the writer goes on", PATIENCE, || {
-                (reader.say(&format!("GET {}", keys[0])) != before).then_some(())
+            let before = reader.call(&format!("GET {}", keys[0]));
+            eventually("the writer goes on", TIMEOUT, || {
+                (reader.call(&format!("GET {}", keys[0])) != before).then_some(())
             });
             cluster.kill(3);
-            // Whoever looks while the cache is away or empty sees the others agree.
+            // The synced keys are equal even while the cache is down or empty.
             for _ in 0..20 {
                 if let Ok(held) = reader.mget(&keys[..2]) {
                     assert_eq!(held[0], held[1]);
@@ -183,7 +189,7 @@ fn a_cache_node_restarted_amid_mixed_transactions_leaves_nothing_behind() {
             }
             cluster.spawn(3);
             cluster.wait_ready(3);
-            wait_led(&cluster, 3);
+            wait_for_leaders(&cluster, 3);
         }
         drop(at_end);
         let (done, unknown) = writer.join().expect("the writer");
@@ -195,17 +201,17 @@ fn a_cache_node_restarted_amid_mixed_transactions_leaves_nothing_behind() {
             n == done || unknown.contains(&n),
             "{n}, where {done} was acknowledged, {unknown:?} unknown"
         );
-        let cached = on(&cluster, 1, 1).say(&format!("GET {}", keys[2]));
+        let cached = on_table(&cluster, 1, 1).call(&format!("GET {}", keys[2]));
         assert!(cached == "nil" || cached == format!("\"{n}\""), "{cached}, not {n}");
-        assert!(matches!(write(&mut cluster.connect(3), n + 1), Said::Done(_)));
+        assert!(matches!(write(&mut cluster.connect(3), n + 1), WriteOutcome::Done(_)));
     });
-    cluster.wait_at_rest();
+    cluster.wait_idle();
 }
 
-/// Syncs of all nodes' logs so far.
+/// Returns the total number of log syncs on all nodes so far.
 fn syncs(cluster: &Cluster) -> u64 {
     let of =
-        |id| eventually("a status", PATIENCE, || cluster.status(id)?["now"]["log_syncs"].as_u64());
+        |id| eventually("a status", TIMEOUT, || cluster.status(id)?["now"]["log_syncs"].as_u64());
     cluster.ids().map(of).sum()
 }
 
@@ -219,32 +225,32 @@ fn interval_writes_wait_for_no_sync_unless_a_transaction_needs_it() {
         syncs(&cluster) - before
     };
     let mut synced = cluster.connect(1);
-    let mut interval = on(&cluster, 1, 2);
+    let mut interval = on_table(&cluster, 1, 2);
     let key = cluster.key_on(1, "syncs");
     let other = cluster.key_on(2, "syncs");
     let relaxed = during(&mut || {
         for n in 0..WRITES {
-            assert_eq!(interval.say(&format!("SET {key} {n}")), "OK");
+            assert_eq!(interval.call(&format!("SET {key} {n}")), "OK");
         }
     });
     let transactions = during(&mut || {
         for n in 0..WRITES / 3 {
-            assert_eq!(interval.say(&format!("MSET {key} {n} {other} {n}")), "OK");
+            assert_eq!(interval.call(&format!("MSET {key} {n} {other} {n}")), "OK");
         }
     });
     let strict = during(&mut || {
         for n in 0..WRITES {
-            assert_eq!(synced.say(&format!("SET {key} {n}")), "OK");
+            assert_eq!(synced.call(&format!("SET {key} {n}")), "OK");
         }
     });
     let mixed = during(&mut || {
         for n in 0..WRITES / 3 {
             for line in ["MULTI", &format!("SET {key} {n}"), "SELECT 0", &format!("SET {key} {n}")]
             {
-                assert!(!interval.say(line).starts_with('-'), "{line}");
+                assert!(!interval.call(line).starts_with('-'), "{line}");
             }
-            assert!(interval.say("EXEC").contains("OK"));
-            assert_eq!(interval.say("SELECT 2"), "OK");
+            assert!(interval.call("EXEC").contains("OK"));
+            assert_eq!(interval.call("SELECT 2"), "OK");
         }
     });
     println!(
@@ -253,37 +259,38 @@ fn interval_writes_wait_for_no_sync_unless_a_transaction_needs_it() {
         WRITES / 3,
         WRITES / 3
     );
-    // At least the leader and one follower.
+    // Each write is synced by at least the leader and one follower.
     assert!(strict >= 2 * WRITES, "{strict}");
     assert!(relaxed < WRITES / 2, "{relaxed}");
     assert!(transactions < WRITES / 2, "{transactions}");
-    // An intent in each class, each on two nodes, some of them together.
+    // Each transaction syncs one intent per class on two nodes, but some intents share a sync.
     assert!(mixed >= 2 * WRITES / 3, "{mixed}");
-    // What was written last is synced all the same.
+    // The last interval write is still synced eventually.
     let before = syncs(&cluster);
-    assert_eq!(interval.say(&format!("SET {key} last")), "OK");
-    eventually("a sync within the second, or two", PATIENCE, || {
+    assert_eq!(interval.call(&format!("SET {key} last")), "OK");
+    eventually("a sync within the second, or two", TIMEOUT, || {
         (syncs(&cluster) >= before + 2).then_some(())
     });
 }
 
 #[test]
-fn a_lost_copy_of_an_eventual_table_keeps_no_transaction_in_doubt() {
+fn unreachable_eventual_replica_leaves_no_transaction_in_doubt() {
     let eventual = "tables: [{ index: 2, mode: eventual, replicas: 3, durability: interval }]\n";
     let mut cluster = Cluster::start_with(eventual);
-    // Otherwise the successors of its leaders would refuse the transaction.
+    // Move leadership off node 3 first, or the leaders that replace it would reject the
+    // transaction.
     for key in cluster.keys_on(3, "led", 40) {
-        eventually("node 3 leads nothing", PATIENCE, || {
+        eventually("node 3 leads nothing", TIMEOUT, || {
             let transfer = format!("CLUSTER TRANSFER {} 2", partition_of(&key));
-            cluster.ids().for_each(|id| drop(cluster.connect(id).say(&transfer)));
-            (cluster.leader_now(&key, 1) == Some(2)).then_some(())
+            cluster.ids().for_each(|id| drop(cluster.connect(id).call(&transfer)));
+            (cluster.current_leader(&key, 1) == Some(2)).then_some(())
         });
     }
     let mut client = cluster.connect(1);
     cluster.pause(3);
-    let told = client.say("FLUSHALL");
+    let told = client.call("FLUSHALL");
     assert!(told.starts_with("-CLUSTERDOWN") || told.starts_with("-TRYAGAIN"), "{told}");
     for table in [0, 2] {
-        assert_eq!(on(&cluster, 1, table).say("SET key value"), "OK");
+        assert_eq!(on_table(&cluster, 1, table).call("SET key value"), "OK");
     }
 }

@@ -1,11 +1,13 @@
-//! The client role beside a real redis-cli: the same commands, the same server, the same output.
+//! Tests that the client role prints the same output as a real redis-cli for the same commands and
+//! server.
 
 use crate::harness::{Cluster, Process, binary, eventually, free_port};
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
 
-/// Runs redis-cli and the client role with the same arguments, the same input.
-fn both(port: u16, args: &[&str], input: Option<&[u8]>) -> [Output; 2] {
+/// Runs redis-cli and then the client role with the same arguments and input, and returns both
+/// outputs.
+fn run_both_clients(port: u16, args: &[&str], input: Option<&[u8]>) -> [Output; 2] {
     let port = port.to_string();
     let mut redis_cli = Command::new("redis-cli");
     let mut client = Command::new(binary());
@@ -25,12 +27,13 @@ fn both(port: u16, args: &[&str], input: Option<&[u8]>) -> [Output; 2] {
 
 #[track_caller]
 fn assert_same(port: u16, args: &[&str], input: Option<&[u8]>) {
-    let [theirs, ours] = both(port, args, input);
+    let [theirs, ours] = run_both_clients(port, args, input);
     let text = |output: &Output| String::from_utf8_lossy(&output.stdout).into_owned();
     assert_eq!(text(&ours), text(&theirs), "{args:?} {:?}", input.map(<[u8]>::escape_ascii));
 }
 
-/// Lines whose second run is answered as the first was, for both clients run them in turn.
+/// Input for both clients. They run it in turn against one server, so a second run must produce the
+/// same replies as the first.
 const LINES: &str = r#"
 set greeting "hello \"world\"\n\x00\xff"
 GET greeting
@@ -73,7 +76,7 @@ echo never
 
 #[test]
 #[ignore = "needs redis-cli: run ./test.sh redis"]
-fn prints_what_redis_cli_prints() {
+fn output_matches_redis_cli() {
     let cluster = Cluster::start();
     let port = cluster.ports(2).client;
     for style in ["--no-raw", "--raw"] {
@@ -97,38 +100,39 @@ fn prints_what_redis_cli_prints() {
             assert_same(port, &[&[style], words].concat(), None);
         }
     }
-    // What is no terminal gets bare replies without being asked.
+    // Raw output is the default when standard output is not a terminal.
     assert_same(port, &["mget", "k", "absent"], None);
 }
 
 #[test]
 #[ignore = "needs redis-cli: run ./test.sh redis"]
-fn the_exit_status_tells_of_errors() {
+fn exit_status_reports_errors() {
     let cluster = Cluster::start();
     let port = cluster.ports(1).client;
-    let code = |args: &[&str], input: Option<&[u8]>| both(port, args, input)[1].status.code();
+    let code =
+        |args: &[&str], input: Option<&[u8]>| run_both_clients(port, args, input)[1].status.code();
     assert_eq!(code(&["ping"], None), Some(0));
     assert_eq!(code(&["get", "absent"], None), Some(0));
     assert_eq!(code(&["nonsense"], None), Some(1));
     assert_eq!(code(&[], Some(b"ping\nset a 1\n")), Some(0));
     assert_eq!(code(&[], Some(b"ping\nset a\nping\n")), Some(1));
-    let [_, ours] = both(port, &[], Some(b"set a\nping\n"));
+    let [_, ours] = run_both_clients(port, &[], Some(b"set a\nping\n"));
     assert!(ours.stdout.ends_with(b"PONG\n"), "a line's error does not stop the next: {ours:?}");
 }
 
 #[test]
-fn says_when_nobody_listens() {
+fn reports_a_refused_connection() {
     let port = free_port();
-    let [_, ours] = both(port, &["ping"], None);
+    let [_, ours] = run_both_clients(port, &["ping"], None);
     assert_eq!(ours.status.code(), Some(1));
     let expected = format!("Could not connect to 127.0.0.1:{port}: Connection refused\n");
     assert_eq!(String::from_utf8_lossy(&ours.stderr), expected);
 }
 
-/// A terminal, as far as the shell can tell: `script` holds the other end.
+/// Runs the shell under `script`, which gives it a pseudo-terminal.
 #[test]
 #[ignore = "needs script(1): run ./test.sh redis"]
-fn a_terminal_has_a_prompt_and_the_shell_connects_again() {
+fn interactive_shell_shows_a_prompt_and_reconnects() {
     let mut cluster = Cluster::start();
     let port = cluster.ports(3).client;
     let typed = cluster.write("typed", "");
@@ -143,7 +147,7 @@ fn a_terminal_has_a_prompt_and_the_shell_connects_again() {
     let mut keys = child.stdin.take().expect("a pipe");
     let mut terminal = Process::adopt(child);
     let wait = |text: &str| {
-        eventually(&format!("the terminal shows {text:?}"), crate::harness::PATIENCE, || {
+        eventually(&format!("the terminal shows {text:?}"), crate::harness::TIMEOUT, || {
             let shown = std::fs::read(&seen).expect("what was shown");
             String::from_utf8_lossy(&shown).contains(text).then_some(())
         });

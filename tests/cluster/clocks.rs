@@ -1,57 +1,62 @@
-//! Clocks that are wrong: ahead, behind, set while a node runs, and standing still while its machine
-//! does.
+//! Tests with faulty clocks: ahead, behind, stepped while a node runs, and frozen while its machine
+//! is suspended.
 //!
-//! A small library in C stands between a node and its clocks (`clock.c`). Where no C compiler is
-//! there to make it, these tests say so and pass.
+//! A small preloaded C library (`clock.c`) shifts a node's clocks. If there is no C compiler to
+//! build it, these tests print a notice and pass.
 
-use crate::faults::{all_writable, more};
-use crate::harness::{Clock, Cluster, PATIENCE, dial, eventually, read_some};
+use crate::faults::{assert_all_writable, wait_for_progress};
+use crate::harness::{Clock, Cluster, TIMEOUT, dial, eventually, read_some};
 use crate::load::{Load, Progress};
 use std::io::Write;
 use std::time::Instant;
 
 const YEAR_MS: i64 = 365 * 24 * 3_600_000;
 
-/// A time to live that no test waits for.
+/// A TTL, in milliseconds, that is too long to expire during a test.
 const LONG_MS: u64 = 600_000;
 
-/// Clocks may make so much of a time to live: a tenth, and what calls and elections take.
-fn lived_about(left: u64, begun: Instant, slack_ms: u64) {
+/// Asserts that a TTL of `LONG_MS`, with `left` ms remaining, has counted down by about the time
+/// since `begun`. The tolerance is 10% for clock adjustment, plus `slack_ms` for calls and
+/// elections.
+fn assert_ttl_elapsed(left: u64, begun: Instant, slack_ms: u64) {
     let passed = begun.elapsed().as_millis() as u64;
     let lived = LONG_MS - left;
     assert!(lived + slack_ms >= passed * 9 / 10, "it lived {lived} ms in {passed} ms");
     assert!(lived <= passed * 11 / 10 + slack_ms, "it lived {lived} ms in {passed} ms");
 }
 
-/// A leader is stopped until others have written what it led. It goes on with clocks that have not
-/// seen the time in between, and finds reads waiting: it has the lease that it had, by those.
-fn frozen(stands_still: impl Fn(i64) -> Clock) {
+/// Checks that a suspended leader serves no stale reads.
+///
+/// The leader is paused until a new leader has overwritten its keys. It resumes with reads waiting
+/// in its sockets. The clocks that `frozen_clock` sets back have missed the pause, so by them its
+/// lease is still valid.
+fn check_frozen_leader(frozen_clock: impl Fn(i64) -> Clock) {
     let Some(mut cluster) = Cluster::start_with_clocks([0, 0, 0]) else { return };
     let keys = cluster.keys_on(1, "frozen", 8);
     let (mut one, mut two) = (cluster.connect(1), cluster.connect(2));
     for key in &keys {
-        assert_eq!(one.say(&format!("SET {key} old")), "OK");
+        assert_eq!(one.call(&format!("SET {key} old")), "OK");
     }
     let mut readers: Vec<_> = (0..8).map(|_| dial(cluster.ports(1).client)).collect();
-    // Leases are fresh, and the last bytes before the stop are reads.
+    // Renew the leases, and make reads the last traffic before the pause.
     for key in keys.iter().cycle().take(100) {
-        assert_eq!(one.say(&format!("GET {key}")), "\"old\"");
+        assert_eq!(one.call(&format!("GET {key}")), "\"old\"");
     }
     cluster.pause(1);
-    // What comes now is answered by what goes on later, and by nothing before.
+    // Wait for a complete stop, so that the next requests are answered only after the resume.
     let node = cluster.process(1);
-    eventually("every thread has stopped", PATIENCE, || node.is_stopped().then_some(()));
+    eventually("every thread has stopped", TIMEOUT, || node.is_stopped().then_some(()));
     let stopped = Instant::now();
     for (reader, key) in readers.iter_mut().zip(&keys) {
         writeln!(reader, "GET {key}\r").expect("a request is buffered");
     }
     for key in &keys {
-        eventually(&format!("{key} has another leader"), PATIENCE, || {
-            (two.say(&format!("SET {key} new")) == "OK").then_some(())
+        eventually(&format!("{key} has another leader"), TIMEOUT, || {
+            (two.call(&format!("SET {key} new")) == "OK").then_some(())
         });
     }
-    // Less than it was stopped for, so that no clock goes back.
-    cluster.set_clock(1, stands_still(-(stopped.elapsed().as_millis() as i64)));
+    // The offset is less than the total length of the pause, so no clock goes backwards.
+    cluster.set_clock(1, frozen_clock(-(stopped.elapsed().as_millis() as i64)));
     cluster.resume(1);
     for (reader, key) in readers.iter_mut().zip(&keys) {
         let reply = read_some(reader);
@@ -61,27 +66,28 @@ fn frozen(stands_still: impl Fn(i64) -> Clock) {
 
 #[test]
 fn a_lease_counts_the_time_in_which_the_machine_was_suspended() {
-    frozen(|ms| Clock { monotonic: ms, ..Clock::default() });
+    check_frozen_leader(|ms| Clock { monotonic: ms, ..Clock::default() });
 }
 
 #[test]
 fn a_lease_does_not_outlive_the_pause_of_a_virtual_machine() {
-    frozen(|ms| Clock { monotonic: ms, boottime: ms, ..Clock::default() });
+    check_frozen_leader(|ms| Clock { monotonic: ms, boottime: ms, ..Clock::default() });
 }
 
-/// A node is stopped with writes in its sockets that another one gives up, and reads that come after
-/// that. It goes on with clocks that have not seen the time in between: what its reads do not show it
-/// does not do later.
-fn given_up(stands_still: impl Fn(i64) -> Clock) {
+/// Checks that an abandoned write does not take effect after a read has missed it.
+///
+/// A node is paused. Another node sends it writes and abandons them with `UNKNOWN`, and then
+/// clients send it reads. The paused node resumes with clocks that have missed the pause.
+fn check_abandoned_writes(frozen_clock: impl Fn(i64) -> Clock) {
     let Some(mut cluster) = Cluster::start_in_memory_with_clocks([0, 0, 0]) else { return };
     let keys = cluster.keys_on(2, "late", 40);
     let mut one = cluster.connect(1);
-    assert_eq!(one.say(&format!("APPEND {} x", keys[0])), "1");
-    assert_eq!(one.say(&format!("DEL {}", keys[0])), "1");
+    assert_eq!(one.call(&format!("APPEND {} x", keys[0])), "1");
+    assert_eq!(one.call(&format!("DEL {}", keys[0])), "1");
     let mut readers: Vec<_> = keys.iter().map(|_| dial(cluster.ports(2).client)).collect();
     cluster.pause(2);
     let node = cluster.process(2);
-    eventually("every thread has stopped", PATIENCE, || node.is_stopped().then_some(()));
+    eventually("every thread has stopped", TIMEOUT, || node.is_stopped().then_some(()));
     let stopped = Instant::now();
     let writes: Vec<String> = keys.iter().map(|key| format!("APPEND {key} x")).collect();
     let written = one.pipeline(&writes);
@@ -89,62 +95,62 @@ fn given_up(stands_still: impl Fn(i64) -> Clock) {
     for (reader, key) in readers.iter_mut().zip(&keys) {
         writeln!(reader, "GET {key}\r").expect("a request is buffered");
     }
-    cluster.set_clock(2, stands_still(-(stopped.elapsed().as_millis() as i64)));
+    cluster.set_clock(2, frozen_clock(-(stopped.elapsed().as_millis() as i64)));
     cluster.resume(2);
     let read: Vec<String> = readers.iter_mut().map(read_some).collect();
-    // Whatever lay in the sockets has been read by now, or was dropped with the old link.
+    // By now, the buffered writes have been processed or were dropped with the old link.
     cluster.wait_ready(2);
-    eventually("node 2 is asked again", PATIENCE, || {
-        (one.say(&format!("EXISTS {}", keys[0])).len() == 1).then_some(())
+    eventually("node 2 is asked again", TIMEOUT, || {
+        (one.call(&format!("EXISTS {}", keys[0])).len() == 1).then_some(())
     });
     let mut two = cluster.connect(2);
     for (key, read) in keys.iter().zip(&read) {
-        let later = two.say(&format!("GET {key}"));
+        let later = two.call(&format!("GET {key}"));
         assert!(read != "$-1\r\n" || later == "nil", "{key} was read as {read:?}, then as {later}");
     }
 }
 
 #[test]
-fn what_was_given_up_while_a_machine_was_suspended_is_not_done() {
-    given_up(|ms| Clock { monotonic: ms, ..Clock::default() });
+fn writes_abandoned_during_a_suspend_are_not_executed_later() {
+    check_abandoned_writes(|ms| Clock { monotonic: ms, ..Clock::default() });
 }
 
 #[test]
-fn what_was_given_up_while_a_virtual_machine_was_paused_is_not_done() {
-    given_up(|ms| Clock { monotonic: ms, boottime: ms, ..Clock::default() });
+fn writes_abandoned_during_a_vm_pause_are_not_executed_later() {
+    check_abandoned_writes(|ms| Clock { monotonic: ms, boottime: ms, ..Clock::default() });
 }
 
-/// Whoever leads next has a clock that is a minute behind.
+/// The next leader's clock is one minute behind the first leader's.
 #[test]
-fn times_to_live_go_on_after_a_leader_that_was_ahead() {
+fn ttls_keep_counting_after_failover_from_a_clock_ahead() {
     let Some(mut cluster) = Cluster::start_with_clocks([60_000, 0, 0]) else { return };
     let (long, short) = (cluster.key_on(1, "long"), cluster.key_on(1, "short"));
     let (mut one, mut two) = (cluster.connect(1), cluster.connect(2));
-    assert_eq!(one.say(&format!("SET {long} x PX {LONG_MS}")), "OK");
+    assert_eq!(one.call(&format!("SET {long} x PX {LONG_MS}")), "OK");
     let begun = Instant::now();
-    // It may outlive its leader, and no more than that.
-    assert_eq!(one.say(&format!("SET {short} x PX 3000")), "OK");
+    // This TTL is just long enough for the key to outlive its leader.
+    assert_eq!(one.call(&format!("SET {short} x PX 3000")), "OK");
     cluster.kill(1);
-    let left = eventually("it has another leader", PATIENCE, || {
-        two.say(&format!("PTTL {long}")).parse::<u64>().ok()
+    let left = eventually("it has another leader", TIMEOUT, || {
+        two.call(&format!("PTTL {long}")).parse::<u64>().ok()
     });
-    lived_about(left, begun, 3_000);
-    eventually("it expires", PATIENCE, || {
-        (two.say(&format!("GET {short}")) == "nil").then_some(())
+    assert_ttl_elapsed(left, begun, 3_000);
+    eventually("it expires", TIMEOUT, || {
+        (two.call(&format!("GET {short}")) == "nil").then_some(())
     });
-    let left = two.say(&format!("PTTL {long}")).parse().expect("it lives");
-    lived_about(left, begun, 3_000);
+    let left = two.call(&format!("PTTL {long}")).parse().expect("it lives");
+    assert_ttl_elapsed(left, begun, 3_000);
 }
 
-/// Two nodes of three restart, one of them with a clock that is a year ahead: it leads, with the third,
-/// which has counted on.
+/// Two of three nodes restart, one with its clock a year ahead. That node can become leader with
+/// the vote of the third node, whose clock has kept running.
 #[test]
 fn a_node_that_restarts_with_a_wrong_clock_expires_nothing() {
     let Some(mut cluster) = Cluster::start_with_clocks([0, 0, 0]) else { return };
     let keys = cluster.keys_everywhere("kept", 10);
     let mut one = cluster.connect(1);
     for key in &keys {
-        assert_eq!(one.say(&format!("SET {key} x PX {LONG_MS}")), "OK");
+        assert_eq!(one.call(&format!("SET {key} x PX {LONG_MS}")), "OK");
     }
     let begun = Instant::now();
     cluster.kill(2);
@@ -153,12 +159,12 @@ fn a_node_that_restarts_with_a_wrong_clock_expires_nothing() {
     cluster.spawn(2);
     for node in [2, 3] {
         for key in &keys {
-            let left = eventually("somebody leads", PATIENCE, || {
-                let left = one.say(&format!("PTTL {key}"));
+            let left = eventually("somebody leads", TIMEOUT, || {
+                let left = one.call(&format!("PTTL {key}"));
                 assert_ne!(left, "-2", "{key} has expired");
                 left.parse().ok()
             });
-            lived_about(left, begun, 3_000);
+            assert_ttl_elapsed(left, begun, 3_000);
         }
         if node == 2 {
             cluster.spawn(3);
@@ -168,80 +174,82 @@ fn a_node_that_restarts_with_a_wrong_clock_expires_nothing() {
 }
 
 #[test]
-fn a_clock_that_is_set_expires_nothing_at_once_and_freezes_nothing() {
+fn clock_step_neither_expires_keys_nor_freezes_ttls() {
     let Some(cluster) = Cluster::start_with_clocks([0, 0, 0]) else { return };
     let (long, short) = (cluster.key_on(1, "long"), cluster.key_on(1, "short"));
     let mut two = cluster.connect(2);
-    assert_eq!(two.say(&format!("SET {long} x PX {LONG_MS}")), "OK");
+    assert_eq!(two.call(&format!("SET {long} x PX {LONG_MS}")), "OK");
     let begun = Instant::now();
     for wall in [YEAR_MS, -YEAR_MS, 0] {
         cluster.set_clock(1, Clock { wall, ..Clock::default() });
-        assert_eq!(two.say(&format!("SET {short} x PX 500")), "OK");
+        assert_eq!(two.call(&format!("SET {short} x PX 500")), "OK");
         let written = Instant::now();
-        let lives = two.say(&format!("GET {short}")) == "\"x\"";
+        let lives = two.call(&format!("GET {short}")) == "\"x\"";
         assert!(lives || written.elapsed().as_millis() > 400, "it is gone after a moment");
-        eventually("it expires", PATIENCE, || {
-            (two.say(&format!("GET {short}")) == "nil").then_some(())
+        eventually("it expires", TIMEOUT, || {
+            (two.call(&format!("GET {short}")) == "nil").then_some(())
         });
-        let left = two.say(&format!("PTTL {long}")).parse().expect("it lives");
-        lived_about(left, begun, 1_000);
+        let left = two.call(&format!("PTTL {long}")).parse().expect("it lives");
+        assert_ttl_elapsed(left, begun, 1_000);
     }
     cluster.wait_log(1, &["WARN", "wall clock", "was set"]);
 }
 
-/// The node that coordinates is half an hour ahead of those that lead the keys.
+/// The coordinator's clock is 30 minutes ahead of the clocks of the keys' leaders.
 #[test]
-fn expiry_is_decided_where_a_key_is_led() {
+fn expiry_uses_the_clock_of_the_keys_leader() {
     const AHEAD_MS: i64 = 1_800_000;
     let Some(cluster) = Cluster::start_with_clocks([AHEAD_MS, 0, 0]) else { return };
     let [kept, from, to] = [(2, "kept"), (2, "from"), (3, "to")].map(|(n, p)| cluster.key_on(n, p));
     let (mut one, mut two) = (cluster.connect(1), cluster.connect(2));
     let begun = Instant::now();
     for key in [&kept, &from] {
-        assert_eq!(two.say(&format!("SET {key} x PX {LONG_MS}")), "OK");
+        assert_eq!(two.call(&format!("SET {key} x PX {LONG_MS}")), "OK");
     }
-    assert_eq!(one.say("MULTI"), "OK");
+    assert_eq!(one.call("MULTI"), "OK");
     for line in [format!("GET {kept}"), format!("PTTL {kept}"), format!("RENAME {from} {to}")] {
-        assert_eq!(one.say(&line), "QUEUED");
+        assert_eq!(one.call(&line), "QUEUED");
     }
-    let ended = one.say("EXEC");
+    let ended = one.call("EXEC");
     assert!(ended.starts_with("[\"x\" ") && ended.ends_with(" OK]"), "{ended}");
     let left = ended.split(' ').nth(1).and_then(|left| left.parse().ok()).expect("a time");
-    lived_about(left, begun, 1_000);
-    // What is moved to another leader lives on for as long as it would have.
-    let left = two.say(&format!("PTTL {to}")).parse().expect("it lives");
-    lived_about(left, begun, 1_000);
-    assert_eq!(one.say(&format!("MSETNX {kept} y {from} y")), "0");
-    assert_eq!(two.say(&format!("GET {kept}")), "\"x\"");
-    // And a time that a coordinator sets is one of the key's leader.
-    assert_eq!(one.say("MULTI"), "OK");
+    assert_ttl_elapsed(left, begun, 1_000);
+    // A key that is renamed to another leader's partition keeps its remaining TTL.
+    let left = two.call(&format!("PTTL {to}")).parse().expect("it lives");
+    assert_ttl_elapsed(left, begun, 1_000);
+    assert_eq!(one.call(&format!("MSETNX {kept} y {from} y")), "0");
+    assert_eq!(two.call(&format!("GET {kept}")), "\"x\"");
+    // A TTL set through the coordinator counts from the clock of the key's leader.
+    assert_eq!(one.call("MULTI"), "OK");
     for line in [format!("PEXPIRE {kept} {LONG_MS}"), format!("RENAME {to} {from}")] {
-        assert_eq!(one.say(&line), "QUEUED");
+        assert_eq!(one.call(&line), "QUEUED");
     }
     let begun = Instant::now();
-    assert_eq!(one.say("EXEC"), "[1 OK]");
-    let left = two.say(&format!("PTTL {kept}")).parse().expect("it lives");
-    lived_about(left, begun, 1_000);
+    assert_eq!(one.call("EXEC"), "[1 OK]");
+    let left = two.call(&format!("PTTL {kept}")).parse().expect("it lives");
+    assert_ttl_elapsed(left, begun, 1_000);
 }
 
-/// The dead node was half an hour ahead, and led and coordinated what was under way.
+/// The killed node's clock was 30 minutes ahead, and the node was leader and coordinator for
+/// transactions in flight.
 #[test]
-fn no_key_stays_locked_after_a_node_that_was_ahead() {
+fn no_key_stays_locked_after_a_node_with_a_clock_ahead_dies() {
     const AHEAD_MS: i64 = 1_800_000;
     let Some(mut cluster) = Cluster::start_with_clocks([0, 0, AHEAD_MS]) else { return };
     let keys = cluster.keys_everywhere("ahead", 2);
     let progress = Progress::default();
-    let load = Load { progress: &progress, written: &keys, read: &keys, mortal: Some(3) };
+    let load = Load { progress: &progress, written: &keys, read: &keys, victim: Some(3) };
     std::thread::scope(|scope| {
         let load = load.start(scope, &cluster);
-        more(&progress, 50, 50);
+        wait_for_progress(&progress, 50, 50);
         cluster.kill(3);
-        load.settle();
+        load.finish();
     });
-    all_writable(&cluster, &[1, 2], &keys);
+    assert_all_writable(&cluster, &[1, 2], &keys);
 }
 
-/// A machine without a clock of its own boots an hour behind, or comes back a minute behind.
+/// A node restarts with its clock a minute behind, and then an hour behind, as a machine without a
+/// hardware clock might.
 #[test]
 fn a_node_that_comes_back_with_its_clock_behind_serves() {
     let Some(mut cluster) = Cluster::start_with_clocks([0, 0, 0]) else { return };
@@ -250,6 +258,6 @@ fn a_node_that_comes_back_with_its_clock_behind_serves() {
         cluster.set_clock(3, Clock { wall, ..Clock::default() });
         cluster.spawn(3);
         cluster.wait_ready(3);
-        all_writable(&cluster, &[3], &cluster.keys_everywhere("behind", 1));
+        assert_all_writable(&cluster, &[3], &cluster.keys_everywhere("behind", 1));
     }
 }

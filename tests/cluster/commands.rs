@@ -1,11 +1,12 @@
-//! Every command, asked of every node, for keys that every node leads.
+//! Runs the basic commands through every node, on keys led by every node.
 
 use crate::harness::{Client, Cluster, Protocol};
 
-/// A conversation: lines with `>` are sent, the others are the replies. `K` stands for a key that
-/// one node leads, `A`, `B` and `C` for keys of nodes 1, 2 and 3, `~100` for what may be left of
-/// 100 seconds on a slow machine.
-const STORY: &str = r#"
+/// A transcript of commands, marked with `>`, and their expected replies.
+///
+/// `K` stands for a key of the leader under test. `A`, `B` and `C` stand for keys of nodes 1, 2
+/// and 3. `~100` matches a TTL of 90 to 100 seconds, to allow for a slow machine.
+const TRANSCRIPT: &str = r#"
 > PING
 PONG
 > PING hello
@@ -197,9 +198,9 @@ OK
 EMPTY
 "#;
 
-/// The story's commands and replies, in order.
+/// Parses the transcript into pairs of command and expected reply.
 fn turns() -> Vec<(&'static str, &'static str)> {
-    let mut lines = STORY.lines().filter(|line| !line.is_empty());
+    let mut lines = TRANSCRIPT.lines().filter(|line| !line.is_empty());
     let mut turns = Vec::new();
     while let Some(line) = lines.next() {
         let command = line.strip_prefix("> ").expect("a command");
@@ -244,9 +245,9 @@ fn every_command_at_every_node_for_keys_of_every_node() {
                     "EMPTY" => "[]",
                     other => other,
                 };
-                // Only the unknown command's reply repeats a key.
+                // Only the error for the unknown command contains a key.
                 let reply = reply.replace("'A'", &format!("'{a}'"));
-                let got = client.say(&words.join(" "));
+                let got = client.call(&words.join(" "));
                 if let Some(about) = reply.strip_prefix('~') {
                     assert!(is_about(&got, about), "{got} is not about {about}: {words:?}");
                     continue;
@@ -258,50 +259,50 @@ fn every_command_at_every_node_for_keys_of_every_node() {
 }
 
 #[test]
-fn what_a_node_tells_of_itself() {
+fn introspection_commands_describe_the_node() {
     let cluster = Cluster::start();
     for node in cluster.ids() {
         let mut client = cluster.connect(node);
-        let info: String = redis::from_redis_value(client.ask(&["INFO"]).unwrap()).unwrap();
+        let info: String = redis::from_redis_value(client.query(&["INFO"]).unwrap()).unwrap();
         for line in ["cluster_enabled:0", "role:master", "redis_version:7."] {
             assert!(info.contains(line), "{line} in {info}");
         }
         let port = format!("tcp_port:{}", cluster.ports(node).client);
         assert!(info.contains(&port), "{port} in {info}");
 
-        let hello = client.say("HELLO 3");
+        let hello = client.call("HELLO 3");
         for word in ["server", "proto", "standalone", "master"] {
             assert!(hello.contains(word), "{word} in {hello}");
         }
-        assert_eq!(client.say("HELLO 4"), "-NOPROTO unsupported protocol version");
-        client.say("HELLO 2");
+        assert_eq!(client.call("HELLO 4"), "-NOPROTO unsupported protocol version");
+        client.call("HELLO 2");
 
-        let count: i64 = client.say("COMMAND COUNT").parse().expect("a count");
-        let redis::Value::Array(rows) = client.ask(&["COMMAND"]).unwrap() else {
+        let count: i64 = client.call("COMMAND COUNT").parse().expect("a count");
+        let redis::Value::Array(rows) = client.query(&["COMMAND"]).unwrap() else {
             panic!("COMMAND answers a list")
         };
         assert_eq!(rows.len() as i64, count);
-        assert!(client.say("COMMAND DOCS get").contains("summary"));
+        assert!(client.call("COMMAND DOCS get").contains("summary"));
 
-        let first: i64 = client.say("CLIENT ID").parse().expect("an id");
-        let second: i64 = cluster.connect(node).say("CLIENT ID").parse().expect("an id");
+        let first: i64 = client.call("CLIENT ID").parse().expect("an id");
+        let second: i64 = cluster.connect(node).call("CLIENT ID").parse().expect("an id");
         assert_ne!(first, second);
-        assert_eq!(client.say("QUIT"), "OK");
+        assert_eq!(client.call("QUIT"), "OK");
     }
 }
 
 #[test]
-fn a_key_is_gone_once_its_time_is_up() {
+fn key_expires_on_every_node() {
     let cluster = Cluster::start();
     for leader in cluster.ids() {
         let key = cluster.key_on(leader, "short");
         let (mut near, mut far) = (cluster.connect(leader), cluster.connect(leader % 3 + 1));
-        assert_eq!(far.say(&format!("SET {key} x PX 150")), "OK");
-        crate::harness::eventually("the key expires", crate::harness::PATIENCE, || {
-            (near.say(&format!("GET {key}")) == "nil").then_some(())
+        assert_eq!(far.call(&format!("SET {key} x PX 150")), "OK");
+        crate::harness::eventually("the key expires", crate::harness::TIMEOUT, || {
+            (near.call(&format!("GET {key}")) == "nil").then_some(())
         });
-        assert_eq!(far.say(&format!("PTTL {key}")), "-2");
-        assert_eq!(far.say(&format!("SETNX {key} y")), "1");
+        assert_eq!(far.call(&format!("PTTL {key}")), "-2");
+        assert_eq!(far.call(&format!("SETNX {key} y")), "1");
     }
 }
 
@@ -310,17 +311,17 @@ fn flushall_empties_all_tables_of_all_nodes() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);
     for table in [0, 7] {
-        client.say(&format!("SELECT {table}"));
+        client.call(&format!("SELECT {table}"));
         client.mset_all(&cluster.keys_everywhere("flush", 4), "x").unwrap();
-        assert_eq!(client.say("DBSIZE"), "12");
+        assert_eq!(client.call("DBSIZE"), "12");
     }
-    assert_eq!(cluster.connect(2).say("FLUSHALL"), "OK");
-    assert_eq!(client.say("DBSIZE"), "0");
-    assert_eq!(cluster.connect(3).say("DBSIZE"), "0");
+    assert_eq!(cluster.connect(2).call("FLUSHALL"), "OK");
+    assert_eq!(client.call("DBSIZE"), "0");
+    assert_eq!(cluster.connect(3).call("DBSIZE"), "0");
 }
 
 #[test]
-fn large_values_and_long_commands_cross_nodes_whole() {
+fn large_values_and_commands_cross_nodes_intact() {
     let cluster = Cluster::start();
     let keys = cluster.keys_everywhere("large", 1);
     let value = "0123456789abcdef".repeat(128 * 1024);

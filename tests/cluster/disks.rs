@@ -1,27 +1,29 @@
-//! Disks that are lost, and lost again before their replicas have been replaced.
+//! Tests of disk loss, including a second loss before the node's replicas have been replaced.
 
-use crate::count::{Count, audit, counted};
-use crate::harness::{Cluster, PARTITIONS, PATIENCE, eventually, run};
+use crate::audit::{CountingWriters, audit, run_audited};
+use crate::harness::{Cluster, PARTITIONS, TIMEOUT, eventually, run};
 use std::collections::BTreeSet;
 use std::fs;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Time for a dozen partitions to be copied on a busy machine.
+/// A timeout long enough to copy twelve partitions on a busy machine.
 const LONG: Duration = Duration::from_secs(90);
 
-/// The generations under which a node has rejoined so far.
+/// Returns the replica generations with which a node has rejoined so far, according to its log.
 fn generations(cluster: &Cluster, id: u16) -> Vec<u64> {
     let log = cluster.log(id);
     let rejoined = log.lines().filter(|line| line.contains("rejoining with replicas"));
     rejoined.filter_map(|line| line.rsplit(' ').next()?.trim().parse().ok()).collect()
 }
 
-/// A node dies, its disk is lost, and it is started; it knows by then that the disk was lost.
+/// Kills a node, deletes its data directory and restarts it. Waits until the node has detected the
+/// loss, and returns its new replica generation.
 fn lose_disk(cluster: &mut Cluster, id: u16) -> u64 {
     let before = generations(cluster, id);
     cluster.kill(id);
     fs::remove_dir_all(cluster.data(id)).expect("the disk is lost");
-    // Where a generation is the second it begins in, another one begins in another second.
+    // A generation can be the node's start time in seconds, so wait for the next second to get a
+    // different one.
     let second = || SystemTime::now().duration_since(UNIX_EPOCH).expect("a time").as_secs();
     eventually("a second has passed", LONG, || (before.last() != Some(&second())).then_some(()));
     cluster.spawn(id);
@@ -31,12 +33,13 @@ fn lose_disk(cluster: &mut Cluster, id: u16) -> u64 {
     })
 }
 
-/// Whether a node has said this.
-fn has_said(cluster: &Cluster, words: &str) -> bool {
+/// Returns whether any node's log contains `words`.
+fn any_log_contains(cluster: &Cluster, words: &str) -> bool {
     cluster.ids().any(|id| cluster.log(id).contains(words))
 }
 
-/// Waits until the node votes in every partition under its latest generation, and nobody learns.
+/// Waits until every node has logged that node `id`, with this generation, is a voter in every
+/// partition and no longer a learner.
 fn wait_replaced(cluster: &Cluster, id: u16, generation: u64) {
     let replaced = format!("{id}.{generation}");
     eventually("every group has replaced the replica", LONG, || {
@@ -54,48 +57,55 @@ fn wait_replaced(cluster: &Cluster, id: u16, generation: u64) {
     });
 }
 
-/// Two copies are untouched all the while, and that is a majority, whatever the third is at.
+/// Two replicas stay intact throughout. They form a majority at every stage of the third replica's
+/// replacement.
 #[test]
-fn a_disk_lost_again_and_again_leaves_every_partition_a_leader() {
+fn partitions_stay_available_through_repeated_disk_loss() {
     let mut cluster = Cluster::start();
-    counted(&mut cluster, "disks", |cluster: &mut Cluster, count: &Count| {
-        count.more(200);
-        // It is lost again when nothing, something or much of its replacement is done.
+    run_audited(&mut cluster, "disks", |cluster: &mut Cluster, count: &CountingWriters| {
+        count.wait_for_acks(200);
+        // Lose the disk again at different stages of the replacement: before it starts, while the
+        // replica is a learner, and once it votes.
         let mut generation = 0;
         for told in ["", "begins to learn", "vote", "vote"] {
             let lost = lose_disk(cluster, 3);
             if !told.is_empty() {
                 let words = format!("3.{lost} {told}");
-                eventually(&words, LONG, || has_said(cluster, &words).then_some(()));
+                eventually(&words, LONG, || any_log_contains(cluster, &words).then_some(()));
             }
             generation = lose_disk(cluster, 3);
-            count.more(100);
+            count.wait_for_acks(100);
         }
         wait_replaced(cluster, 3, generation);
-        cluster.ids().for_each(|id| cluster.wait_led(id));
-        // What came last is a majority with any other, also after all have been started again.
+        cluster.ids().for_each(|id| cluster.wait_for_leaders(id));
+        // The newest replica forms a majority with another node, and does so after a full restart
+        // too.
         cluster.kill(1);
-        count.more(100);
+        count.wait_for_acks(100);
         cluster.kill(2);
         cluster.kill(3);
         cluster.start_all();
-        count.more(100);
+        count.wait_for_acks(100);
     });
 }
 
-/// The disks of two of three nodes are lost for good: an operator lets the third go on alone.
+/// Two of three nodes lose their disks permanently, and an operator forces recovery from the third
+/// node's replicas.
 #[test]
-fn a_lost_majority_is_recovered_from_one_copy() {
+fn lost_majority_is_recovered_from_one_replica() {
     let mut cluster = Cluster::start();
-    let accounts = counted(&mut cluster, "alone", |_: &mut Cluster, count: &Count| count.more(300));
+    let accounts =
+        run_audited(&mut cluster, "alone", |_: &mut Cluster, count: &CountingWriters| {
+            count.wait_for_acks(300)
+        });
     let file = cluster.write("probe", "").with_file_name("cluster.yaml");
     let file = file.to_str().expect("UTF-8").to_owned();
     let recover = |more: &[&str]| {
         let args = ["--role", "admin", "recover", "--config", &file, "--node", "1"];
         run(&[&args[..], more].concat())
     };
-    // All three have all of it, once they stand still.
-    eventually("the followers have caught up", PATIENCE, || {
+    // Wait until all three nodes have all the writes.
+    eventually("the followers have caught up", TIMEOUT, || {
         let status = cluster.status(1)?;
         let replicas = status["replicas"].as_array()?;
         let lags = |one: &serde_json::Value| one["lag"].as_u64() != Some(0);
@@ -118,24 +128,24 @@ fn a_lost_majority_is_recovered_from_one_copy() {
     let (code, told, _) = recover(&["--lost", "2,3", "--accept-loss"]);
     assert!(code == Some(0) && told.contains("nothing to do"), "{code:?} {told}");
 
-    // It serves by itself, and the others are its copies again.
+    // Node 1 serves alone, and then the other nodes rejoin as its replicas.
     cluster.spawn(1);
     cluster.wait_ready(1);
-    cluster.wait_led(1);
+    cluster.wait_for_leaders(1);
     [2, 3].into_iter().for_each(|id| cluster.spawn(id));
     for id in [2, 3] {
         let generation =
             eventually("the node rejoins", LONG, || generations(&cluster, id).last().copied());
         wait_replaced(&cluster, id, generation);
     }
-    cluster.ids().for_each(|id| cluster.wait_led(id));
+    cluster.ids().for_each(|id| cluster.wait_for_leaders(id));
     audit(&cluster, &accounts);
     cluster.kill(1);
-    counted_by_survivors(&cluster);
+    assert_survivors_accept_writes(&cluster);
 }
 
-/// Nodes 2 and 3 take a write for every partition.
-fn counted_by_survivors(cluster: &Cluster) {
+/// Checks that nodes 2 and 3 accept and serve writes to all partitions.
+fn assert_survivors_accept_writes(cluster: &Cluster) {
     let keys = cluster.keys_everywhere("after", 8);
     let mut client = cluster.connect(2);
     eventually("all partitions take writes", LONG, || client.mset_all(&keys, "after").ok());

@@ -1,13 +1,13 @@
-//! What lies on the disks: whose it is, what damage is refused and what is not, and what happens
-//! when there is no room.
+//! Tests of data directories: ownership checks, detection of corruption, recovery from torn writes,
+//! and full disks.
 
-use crate::count::{audit, counted};
-use crate::harness::{Cluster, PATIENCE, eventually};
+use crate::audit::{audit, run_audited};
+use crate::harness::{Cluster, TIMEOUT, eventually};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Waits until a node has ended by itself, and returns what it said last.
+/// Waits for a node to exit with an error, and returns its last log line.
 #[track_caller]
 fn end(cluster: &mut Cluster, id: u16) -> String {
     let status = cluster.process(id).wait();
@@ -17,7 +17,7 @@ fn end(cluster: &mut Cluster, id: u16) -> String {
     log.lines().last().unwrap_or_default().to_owned()
 }
 
-/// The files of a node's log, the oldest first.
+/// Returns the paths of a node's log segments, oldest first.
 fn segments(cluster: &Cluster, id: u16) -> Vec<PathBuf> {
     let entries = fs::read_dir(cluster.data(id).join("log")).expect("a log");
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.expect("an entry").path()).collect();
@@ -25,7 +25,8 @@ fn segments(cluster: &Cluster, id: u16) -> Vec<PathBuf> {
     paths
 }
 
-/// Where what was written to a file ends: it is allocated whole.
+/// Returns the offset after the last non-zero byte of a segment. Segments are preallocated, so the
+/// file size is not the written length.
 fn written(path: &Path) -> usize {
     let bytes = fs::read(path).expect("a segment");
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
@@ -37,7 +38,7 @@ fn change(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     fs::write(path, bytes).expect("a segment");
 }
 
-/// Three nodes that have written something, all of them killed.
+/// Starts three nodes, writes `keys` several times, and kills all nodes.
 fn written_and_killed(keys: &[String]) -> Cluster {
     let mut cluster = Cluster::start();
     let mut client = cluster.connect(1);
@@ -54,10 +55,10 @@ fn keys() -> Vec<String> {
 }
 
 #[track_caller]
-fn assert_whole(cluster: &Cluster, keys: &[String]) {
+fn assert_data_intact(cluster: &Cluster, keys: &[String]) {
     for id in cluster.ids() {
         let held =
-            eventually("everything is read", PATIENCE, || cluster.connect(id).mget(keys).ok());
+            eventually("everything is read", TIMEOUT, || cluster.connect(id).mget(keys).ok());
         assert!(held.iter().all(|value| value.as_deref() == Some("last")), "node {id}: {held:?}");
     }
 }
@@ -66,7 +67,7 @@ fn assert_whole(cluster: &Cluster, keys: &[String]) {
 fn a_second_process_on_a_directory_is_refused() {
     let mut cluster = Cluster::start();
     let other = Cluster::new(3);
-    // Other ports, the same cluster, the same place.
+    // Use different ports, but the same cluster name and data directory.
     let name = cluster.name().to_owned();
     let own = other.data(1).parent().expect("a folder").to_owned();
     let text = other.yaml(&name, 12);
@@ -80,9 +81,9 @@ fn a_second_process_on_a_directory_is_refused() {
     for words in ["in use by another process", path.to_str().expect("UTF-8")] {
         assert!(error.contains(words), "{words} in {error}");
     }
-    // The first one took no harm.
-    assert_eq!(cluster.connect(1).say("SET a b"), "OK");
-    assert!(cluster.process(1).ended().is_none());
+    // The first process is unaffected.
+    assert_eq!(cluster.connect(1).call("SET a b"), "OK");
+    assert!(cluster.process(1).exit_status().is_none());
 }
 
 #[test]
@@ -111,7 +112,7 @@ fn another_clusters_or_nodes_directory_is_refused() {
         fs::rename(from, to).expect("a directory that nobody uses");
     }
     cluster.start_all();
-    assert_whole(&cluster, &keys);
+    assert_data_intact(&cluster, &keys);
 }
 
 #[test]
@@ -128,44 +129,45 @@ fn a_flipped_bit_within_a_log_is_refused_and_the_file_named() {
     let near = |offset: usize| offset <= place && place < offset + 10_000;
     assert!(offset.clone().any(near), "a byte about {place} in {line}");
 
-    // The others have everything, and serve it without node 2.
+    // The other nodes have all the data and serve it without node 2.
     for id in [1, 3] {
         cluster.spawn(id);
     }
     for id in [1, 3] {
         cluster.wait_ready(id);
         let held =
-            eventually("a majority serves", PATIENCE, || cluster.connect(id).mget(&keys).ok());
+            eventually("a majority serves", TIMEOUT, || cluster.connect(id).mget(&keys).ok());
         assert!(held.iter().all(|value| value.as_deref() == Some("last")), "node {id}: {held:?}");
     }
-    // Healed, it goes on where it was.
+    // Once the bit is repaired, node 2 starts with its existing data.
     change(&path, |bytes| bytes[place] ^= 0x10);
     cluster.start_all();
-    assert_whole(&cluster, &keys);
+    assert_data_intact(&cluster, &keys);
 }
 
 #[test]
-fn a_torn_tail_is_told_and_served() {
+fn torn_log_tail_is_reported_and_truncated() {
     let keys = keys();
     let mut cluster = written_and_killed(&keys);
     let path = segments(&cluster, 3).pop().expect("a segment");
     let end = written(&path);
-    // As if the last write had not been whole when the power went, nor synced.
+    // Simulate a power failure during the last write, before it was synced.
     change(&path, |bytes| bytes[end - 3..end].fill(0));
     fs::write(cluster.data(3).join("synced"), [0; 24]).expect("the note of the last sync");
     cluster.start_all();
     cluster.wait_log(3, &["log tail torn at byte", path.to_str().expect("UTF-8"), "cut"]);
-    assert_whole(&cluster, &keys);
+    assert_data_intact(&cluster, &keys);
     let mut client = cluster.connect(3);
     client.mset_all(&keys, "last").expect("MSET");
     cluster.ids().for_each(|id| cluster.kill(id));
     cluster.start_all();
-    assert_whole(&cluster, &keys);
+    assert_data_intact(&cluster, &keys);
 }
 
-/// Without the note of the last sync, a log that was cut looks as after a power cut.
+/// Without the `synced` file, which records the last sync position, a truncated log cannot be
+/// distinguished from a torn write.
 #[test]
-fn a_log_without_the_note_of_its_last_sync_is_refused() {
+fn log_without_its_synced_file_is_rejected() {
     let keys = keys();
     let mut cluster = written_and_killed(&keys);
     let note = cluster.data(3).join("synced");
@@ -177,16 +179,16 @@ fn a_log_without_the_note_of_its_last_sync_is_refused() {
     assert!(line.contains(path) && line.contains("the file is missing"), "{line}");
     fs::write(&note, kept).expect("it is put back");
     cluster.start_all();
-    assert_whole(&cluster, &keys);
+    assert_data_intact(&cluster, &keys);
 }
 
-/// The last write was synced and acknowledged, and nothing behind it says so.
+/// The last write was synced and acknowledged, but no later log record proves this.
 #[test]
 fn damage_to_the_last_synced_write_is_refused() {
     let keys = keys();
     let mut cluster = written_and_killed(&keys);
     let path = segments(&cluster, 3).pop().expect("a segment");
-    // Where the note says that the sync ended; what the kill left behind that may be anything.
+    // Use the position in the `synced` file. The bytes after it depend on the timing of the kill.
     let note = fs::read(cluster.data(3).join("synced")).expect("the note of the last sync");
     let end = note[12..20].try_into().map(u64::from_le_bytes).expect("eight bytes") as usize;
     change(&path, |bytes| {
@@ -200,11 +202,11 @@ fn damage_to_the_last_synced_write_is_refused() {
         .wait_log(3, &["damaged at byte", "it was synced", "move the node's data directory away"]);
 }
 
-/// A file system of its own with so little room, where that is allowed.
-struct Small(PathBuf);
+/// A small tmpfs that is unmounted when dropped. Mounting it requires privileges.
+struct SmallTmpfs(PathBuf);
 
-impl Small {
-    fn mount(at: &Path, size: &str) -> Option<Small> {
+impl SmallTmpfs {
+    fn mount(at: &Path, size: &str) -> Option<SmallTmpfs> {
         fs::create_dir_all(at).expect("a folder");
         let options = format!("size={size}");
         let status = Command::new("mount")
@@ -212,7 +214,7 @@ impl Small {
             .arg(at)
             .stderr(std::process::Stdio::null())
             .status();
-        status.is_ok_and(|status| status.success()).then(|| Small(at.to_owned()))
+        status.is_ok_and(|status| status.success()).then(|| SmallTmpfs(at.to_owned()))
     }
 
     fn grow(&self, size: &str) {
@@ -222,21 +224,21 @@ impl Small {
     }
 }
 
-impl Drop for Small {
+impl Drop for SmallTmpfs {
     fn drop(&mut self) {
-        // Lazily: the nodes may still be dying.
+        // Unmount lazily, because the nodes may still be exiting.
         let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
     }
 }
 
-/// All nodes run out of room, one after the other: each stops and says why, nothing acknowledged is
-/// lost, and with room they go on.
+/// The nodes' disks fill up one after another. Each full node exits and logs the reason, no
+/// acknowledged write is lost, and the nodes recover once there is space.
 #[test]
 fn a_full_disk_stops_a_node_and_loses_nothing() {
     let mut cluster = Cluster::new(3);
     let mut mounted = Vec::new();
     for (id, size) in cluster.ids().zip(["14m", "20m", "26m"]) {
-        match Small::mount(&cluster.data(id), size) {
+        match SmallTmpfs::mount(&cluster.data(id), size) {
             Some(small) => mounted.push(small),
             None => {
                 eprintln!("SKIPPED: this user may not mount a small file system");
@@ -245,41 +247,41 @@ fn a_full_disk_stops_a_node_and_loses_nothing() {
         }
     }
     cluster.start_all();
-    let accounts = counted(&mut cluster, "full", |cluster, count| {
-        count.more(100);
+    let accounts = run_audited(&mut cluster, "full", |cluster, count| {
+        count.wait_for_acks(100);
         let value = "x".repeat(100_000);
         for id in [1, 2] {
-            // Through the node that has room for longest.
+            // Write through node 3, which has the largest disk.
             let mut client = cluster.connect(3);
-            eventually(&format!("node {id} is full"), PATIENCE, || {
-                let reply = client.say(&format!("SET filler {value}"));
+            eventually(&format!("node {id} is full"), TIMEOUT, || {
+                let reply = client.call(&format!("SET filler {value}"));
                 assert!(reply == "OK" || reply.starts_with('-'), "{reply}");
-                cluster.process(id).ended()
+                cluster.process(id).exit_status()
             });
             let line = end(cluster, id);
             for words in ["no room", "stopping"] {
                 assert!(line.contains(words), "{words} in {line}");
             }
             if id == 1 {
-                count.more(100);
+                count.wait_for_acks(100);
             }
         }
         mounted.iter().for_each(|small| small.grow("64m"));
         cluster.start_all();
-        count.more(100);
+        count.wait_for_acks(100);
     });
     cluster.ids().for_each(|id| cluster.kill(id));
     cluster.start_all();
     audit(&cluster, &accounts);
-    cluster.wait_at_rest();
+    cluster.wait_idle();
 }
 
-/// A node whose disk is full starts with the room set aside, and the next time waits for some; it
-/// comes back by itself.
+/// A node with a full disk uses its reserved space to start. The second time, it waits for free
+/// space and then starts without intervention.
 #[test]
-fn a_node_starts_on_a_full_disk_or_waits_for_room() {
+fn node_starts_on_a_full_disk_or_waits_for_space() {
     let mut cluster = Cluster::new(3);
-    let Some(small) = Small::mount(&cluster.data(1), "20m") else {
+    let Some(small) = SmallTmpfs::mount(&cluster.data(1), "20m") else {
         eprintln!("SKIPPED: this user may not mount a small file system");
         return;
     };
@@ -287,10 +289,10 @@ fn a_node_starts_on_a_full_disk_or_waits_for_room() {
     let value = "x".repeat(100_000);
     let fill = |cluster: &mut Cluster| {
         let mut client = cluster.connect(3);
-        eventually("node 1 is full", PATIENCE, || {
-            let reply = client.say(&format!("SET filler {value}"));
+        eventually("node 1 is full", TIMEOUT, || {
+            let reply = client.call(&format!("SET filler {value}"));
             assert!(reply == "OK" || reply.starts_with('-'), "{reply}");
-            cluster.process(1).ended()
+            cluster.process(1).exit_status()
         });
         let line = end(cluster, 1);
         assert!(line.contains("no room") && line.contains("stopping"), "{line}");
@@ -303,7 +305,7 @@ fn a_node_starts_on_a_full_disk_or_waits_for_room() {
 
     cluster.spawn(1);
     cluster.wait_log(1, &["no room", "waiting for room"]);
-    // It can be stopped meanwhile, and whoever starts it again need do no more.
+    // A waiting node can be stopped and restarted, and needs no other action once there is space.
     cluster.process(1).signal("TERM");
     assert!(cluster.process(1).wait().success());
     cluster.kill(1);
@@ -311,8 +313,8 @@ fn a_node_starts_on_a_full_disk_or_waits_for_room() {
     small.grow("64m");
     cluster.wait_ready(1);
     let mut client = cluster.connect(1);
-    let value = eventually("what was written is there", PATIENCE, || {
-        Some(client.say("STRLEN filler")).filter(|length| !length.starts_with('-'))
+    let value = eventually("what was written is there", TIMEOUT, || {
+        Some(client.call("STRLEN filler")).filter(|length| !length.starts_with('-'))
     });
     assert_eq!(value, "100000");
 }

@@ -1,7 +1,7 @@
-//! Eventual tables: every copy takes writes, and all copies come to hold the same.
+//! Tests of eventual tables, where every replica accepts writes and all replicas converge.
 
-use crate::harness::{Client, Cluster, PATIENCE, eventually, show};
-use crate::operations::{admin, done};
+use crate::harness::{Client, Cluster, TIMEOUT, eventually, show};
+use crate::operations::{admin, admin_ok};
 use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
@@ -9,9 +9,9 @@ use std::time::Instant;
 
 const EVENTUAL: &str = "{ mode: eventual, replicas: 3, durability: interval }";
 
-/// The context and the values of a key.
+/// Returns the causal context and the sibling values of a key.
 fn versions(client: &mut Client, key: &str) -> (String, BTreeSet<String>) {
-    versions_in(&client.say(&format!("V.GET {key}")))
+    versions_in(&client.call(&format!("V.GET {key}")))
 }
 
 fn versions_in(reply: &str) -> (String, BTreeSet<String>) {
@@ -20,12 +20,13 @@ fn versions_in(reply: &str) -> (String, BTreeSet<String>) {
     (context, words.into_iter().collect())
 }
 
-/// Waits until all nodes hold the same of these keys, and returns that.
+/// Waits until all nodes return the same context and values for `keys`, and returns the values of
+/// each key.
 #[track_caller]
-fn agreed(cluster: &Cluster, keys: &[String]) -> Vec<BTreeSet<String>> {
+fn wait_converged(cluster: &Cluster, keys: &[String]) -> Vec<BTreeSet<String>> {
     let mut clients: Vec<Client> = cluster.ids().map(|id| cluster.connect(id)).collect();
     let lines: Vec<String> = keys.iter().map(|key| format!("V.GET {key}")).collect();
-    eventually("all copies hold the same", PATIENCE, || {
+    eventually("all copies hold the same", TIMEOUT, || {
         let mut held = clients.iter_mut().map(|client| {
             let replies = client.pipeline(&lines);
             replies.iter().map(|reply| versions_in(reply)).collect::<Vec<_>>()
@@ -43,46 +44,47 @@ fn set<const N: usize>(words: [&str; N]) -> BTreeSet<String> {
 }
 
 #[test]
-fn both_sides_of_a_cut_take_writes() {
+fn both_sides_of_a_network_partition_accept_writes() {
     let cluster = Cluster::start_networked_of(3, EVENTUAL);
     let (mut one, mut three) = (cluster.connect(1), cluster.connect(3));
     let names = ["cart", "left", "right", "gone", "kept"].map(str::to_owned);
     for key in &names {
-        assert_eq!(one.say(&format!("SET {key} old")), "OK");
+        assert_eq!(one.call(&format!("SET {key} old")), "OK");
     }
-    agreed(&cluster, &names);
+    wait_converged(&cluster, &names);
 
     cluster.network().isolate(3);
-    assert_eq!(one.say("SET cart bread"), "OK");
-    assert_eq!(three.say("SET cart milk"), "OK");
-    assert_eq!(one.say("SET left 1"), "OK");
-    assert_eq!(three.say("SET right 3"), "OK");
-    assert_eq!(three.say("DEL gone"), "1");
-    // It was deleted by one who had not seen what was written at the same time.
-    assert_eq!(one.say("DEL kept"), "1");
-    assert_eq!(three.say("SET kept new"), "OK");
+    assert_eq!(one.call("SET cart bread"), "OK");
+    assert_eq!(three.call("SET cart milk"), "OK");
+    assert_eq!(one.call("SET left 1"), "OK");
+    assert_eq!(three.call("SET right 3"), "OK");
+    assert_eq!(three.call("DEL gone"), "1");
+    // The delete is concurrent with the write, so the written value survives.
+    assert_eq!(one.call("DEL kept"), "1");
+    assert_eq!(three.call("SET kept new"), "OK");
     assert_eq!(
-        (one.say("GET cart"), three.say("GET cart")),
+        (one.call("GET cart"), three.call("GET cart")),
         ("\"bread\"".into(), "\"milk\"".into())
     );
 
     cluster.network().heal();
-    let held = agreed(&cluster, &names);
+    let held = wait_converged(&cluster, &names);
     assert_eq!(held, [set(["bread", "milk"]), set(["1"]), set(["3"]), set([]), set(["new"])]);
-    assert!(one.say("GET cart").starts_with("-CONFLICT"));
-    assert!(one.say("SET cart x GET").starts_with("-CONFLICT"));
-    assert_eq!((one.say("EXISTS cart"), one.say("TYPE cart")), ("1".into(), "string".into()));
+    assert!(one.call("GET cart").starts_with("-CONFLICT"));
+    assert!(one.call("SET cart x GET").starts_with("-CONFLICT"));
+    assert_eq!((one.call("EXISTS cart"), one.call("TYPE cart")), ("1".into(), "string".into()));
 
-    // Who has read both replaces both, on whichever node.
+    // A write with a context that covers both siblings replaces both, on any node.
     let (context, _) = versions(&mut three, "cart");
-    assert_eq!(three.say(&format!("V.SET cart {context} both")), "OK");
-    assert_eq!(agreed(&cluster, &names[..1]), [set(["both"])]);
-    assert_eq!(one.say("GET cart"), "\"both\"");
+    assert_eq!(three.call(&format!("V.SET cart {context} both")), "OK");
+    assert_eq!(wait_converged(&cluster, &names[..1]), [set(["both"])]);
+    assert_eq!(one.call("GET cart"), "\"both\"");
 }
 
-/// More than copies remember as it was written, on each side; every third key on both.
+/// Each side of a network partition writes 6,000 keys, which is intended to exceed a replica's
+/// buffer of replication deltas. Every third key is written on both sides.
 #[test]
-fn thousands_of_writes_on_each_side_of_a_cut_come_together() {
+fn thousands_of_writes_converge_after_a_network_partition() {
     const KEYS: usize = 9_000;
     let cluster = Cluster::start_networked_of(3, EVENTUAL);
     let names: Vec<String> = (0..KEYS).map(|n| format!("key:{n}")).collect();
@@ -98,32 +100,32 @@ fn thousands_of_writes_on_each_side_of_a_cut_come_together() {
     write(1, 0);
     write(3, 1);
     cluster.network().heal();
-    let held = agreed(&cluster, &names);
+    let held = wait_converged(&cluster, &names);
     for (n, values) in held.iter().enumerate() {
         let expected = [set(["side1"]), set(["side0"]), set(["side0", "side1"])];
         assert_eq!(*values, expected[n % 3], "key {n}");
     }
 }
 
-/// Who writes without having read replaces nothing, however often.
+/// A write with an empty context replaces no value, so each such write adds a sibling.
 #[test]
-fn values_that_were_not_seen_stay() {
+fn writes_keep_siblings_outside_their_context() {
     let cluster = Cluster::start_networked_of(3, EVENTUAL);
     let mut client = cluster.connect(1);
     let write = |client: &mut Client, value: &str| {
-        let reply = client.ask(&["V.SET", "key", "", value]);
+        let reply = client.query(&["V.SET", "key", "", value]);
         assert_eq!(show(&reply), "OK");
     };
     ["a", "b", "c"].iter().for_each(|value| write(&mut client, value));
     let (context, values) = versions(&mut client, "key");
     assert_eq!(values, set(["a", "b", "c"]));
     write(&mut client, "d");
-    assert_eq!(client.say(&format!("V.DEL key {context}")), "OK");
-    assert_eq!(agreed(&cluster, &["key".to_owned()]), [set(["d"])]);
+    assert_eq!(client.call(&format!("V.DEL key {context}")), "OK");
+    assert_eq!(wait_converged(&cluster, &["key".to_owned()]), [set(["d"])]);
 }
 
 #[test]
-fn a_copy_that_was_away_or_lost_its_disk_catches_up() {
+fn replica_catches_up_after_downtime_or_disk_loss() {
     const KEYS: usize = 2_000;
     let mut cluster = Cluster::start_networked_of(3, EVENTUAL);
     let names: Vec<String> = (0..KEYS).map(|n| format!("key:{n}")).collect();
@@ -136,53 +138,56 @@ fn a_copy_that_was_away_or_lost_its_disk_catches_up() {
     write(&cluster, 1, 0, "one");
     write(&cluster, 2, 1, "two");
     write(&cluster, 3, 2, "three");
-    agreed(&cluster, &names);
+    wait_converged(&cluster, &names);
 
-    // What is owed to it is in the memory of processes that end meanwhile.
+    // The hinted handoff queues for node 3 are in memory, and are lost when nodes 1 and 2 are
+    // killed.
     cluster.kill(3);
     write(&cluster, 1, 0, "later");
     cluster.kill(1);
     cluster.kill(2);
     cluster.start_all();
-    let held = agreed(&cluster, &names);
+    let held = wait_converged(&cluster, &names);
     assert_eq!(held[..3], [set(["later"]), set(["two"]), set(["three"])]);
 
     cluster.kill(3);
     fs::remove_dir_all(cluster.data(3)).expect("its disk is lost");
     cluster.start_all();
-    assert_eq!(agreed(&cluster, &names), held);
-    // It writes under another name: what it had written before is not taken for seen.
+    assert_eq!(wait_converged(&cluster, &names), held);
+    // Node 3 has a new writer ID, so its new writes are not mistaken for ones that the other
+    // replicas have already seen.
     write(&cluster, 3, 1, "anew");
-    assert_eq!(agreed(&cluster, &names)[1], set(["anew"]));
+    assert_eq!(wait_converged(&cluster, &names)[1], set(["anew"]));
 }
 
 #[test]
-fn what_needs_one_order_of_writes_is_refused() {
+fn commands_that_need_a_total_order_are_rejected() {
     let cluster = Cluster::start_networked_of(3, EVENTUAL);
     let mut client = cluster.connect(2);
     for line in ["FLUSHDB", "SWAPDB 0 1"] {
-        assert!(client.say(line).contains("tables of mode eventual"), "{line}");
+        assert!(client.call(line).contains("tables of mode eventual"), "{line}");
     }
     for line in ["INCR n", "SETNX n 1", "SET n 1 NX", "LPUSH n 1", "RENAME n m", "WATCH n"] {
-        let reply = client.say(line);
+        let reply = client.call(line);
         assert!(reply.contains("tables of mode eventual do not have"), "{line}: {reply}");
     }
-    assert_eq!(client.say("MSET a 1 b 2 c 3 d 4"), "OK");
-    assert_eq!(client.say("DEL a b nosuch"), "2");
-    assert_eq!(client.say("APPEND c x"), "2");
-    assert_eq!(client.say("EXPIRE d 100"), "1");
-    assert_eq!(client.say("DBSIZE"), "2");
-    assert_eq!(client.say("TTL d"), "100");
-    assert_eq!(client.say("V.SET c nonsense 1").split(' ').next(), Some("-ERR"));
-    assert_eq!(client.say("FLUSHALL"), "OK");
-    assert_eq!((client.say("DBSIZE"), client.say("GET c")), ("0".into(), "nil".into()));
-    assert_eq!(client.say("SET c again"), "OK");
-    assert_eq!(agreed(&cluster, &["c".to_owned()]), [set(["again"])]);
+    assert_eq!(client.call("MSET a 1 b 2 c 3 d 4"), "OK");
+    assert_eq!(client.call("DEL a b nosuch"), "2");
+    assert_eq!(client.call("APPEND c x"), "2");
+    assert_eq!(client.call("EXPIRE d 100"), "1");
+    assert_eq!(client.call("DBSIZE"), "2");
+    assert_eq!(client.call("TTL d"), "100");
+    assert_eq!(client.call("V.SET c nonsense 1").split(' ').next(), Some("-ERR"));
+    assert_eq!(client.call("FLUSHALL"), "OK");
+    assert_eq!((client.call("DBSIZE"), client.call("GET c")), ("0".into(), "nil".into()));
+    assert_eq!(client.call("SET c again"), "OK");
+    assert_eq!(wait_converged(&cluster, &["c".to_owned()]), [set(["again"])]);
 }
 
-/// With two copies on three nodes, each node has no copy of some keys, and asks another one for them.
+/// With two replicas on three nodes, each node lacks some keys and forwards their commands to a
+/// live replica.
 #[test]
-fn a_node_without_a_copy_asks_whoever_is_there() {
+fn node_without_a_replica_forwards_to_a_live_one() {
     const TWO: &str = "{ mode: eventual, replicas: 2, durability: interval }";
     let mut cluster = Cluster::start_networked_of(3, TWO);
     let names: Vec<String> = (0..100).map(|n| format!("key:{n}")).collect();
@@ -193,55 +198,57 @@ fn a_node_without_a_copy_asks_whoever_is_there() {
         let lines: Vec<String> = names.iter().map(|key| format!("GET {key}")).collect();
         let read = client.pipeline(&lines);
         assert!(read.iter().all(|reply| *reply == format!("\"{value}\"")), "{read:?}");
-        assert_eq!(client.say("DBSIZE"), "100");
+        assert_eq!(client.call("DBSIZE"), "100");
     };
     all(&cluster, 1, "one");
-    agreed(&cluster, &names);
+    wait_converged(&cluster, &names);
     cluster.kill(3);
-    // What was on its way to it is not known to have been written.
-    eventually("the others know", PATIENCE, || {
+    // Wait until node 3 is known to be down, because a write sent to it earlier would have an
+    // unknown outcome.
+    eventually("the others know", TIMEOUT, || {
         let said = |id| cluster.status(id).map(|status| status["unreachable"].to_string());
         [1, 2].iter().all(|id| said(*id).as_deref() == Some("[3]")).then_some(())
     });
     all(&cluster, 1, "left");
     all(&cluster, 2, "alone");
     cluster.start_all();
-    let held = agreed(&cluster, &names);
+    let held = wait_converged(&cluster, &names);
     assert!(held.iter().all(|values| *values == set(["alone"])), "{held:?}");
     let mut client = cluster.connect(3);
-    assert_eq!(client.say("FLUSHALL"), "OK");
-    cluster.ids().for_each(|id| assert_eq!(cluster.connect(id).say("DBSIZE"), "0", "node {id}"));
+    assert_eq!(client.call("FLUSHALL"), "OK");
+    cluster.ids().for_each(|id| assert_eq!(cluster.connect(id).call("DBSIZE"), "0", "node {id}"));
 }
 
-/// What two of three copies have, two of three copies show.
+/// With read and write quorums of two out of three replicas, a read sees every acknowledged write.
 #[test]
-fn commands_reach_as_many_copies_as_they_are_told_to() {
+fn commands_honour_read_and_write_quorums() {
     const MAJORITY: &str = "{ mode: eventual, replicas: 3, durability: interval }
 tables: [ { index: 0, read: 2, write: 2 } ]";
     let cluster = Cluster::start_networked_of(3, MAJORITY);
     let (mut one, mut three) = (cluster.connect(1), cluster.connect(3));
     for n in 0..200 {
-        assert_eq!(one.say(&format!("SET key {n}")), "OK");
-        assert_eq!(three.say("GET key"), format!("\"{n}\""));
-        assert_eq!(three.say(&format!("APPEND other:{n} {n}")), n.to_string().len().to_string());
-        assert_eq!(one.say(&format!("GET other:{n}")), format!("\"{n}\""));
+        assert_eq!(one.call(&format!("SET key {n}")), "OK");
+        assert_eq!(three.call("GET key"), format!("\"{n}\""));
+        assert_eq!(three.call(&format!("APPEND other:{n} {n}")), n.to_string().len().to_string());
+        assert_eq!(one.call(&format!("GET other:{n}")), format!("\"{n}\""));
     }
     cluster.network().isolate(3);
-    assert_eq!(one.say("SET key without"), "OK");
-    assert_eq!(one.say("GET key"), "\"without\"");
-    // One copy does not do; who asks for no more than one is served.
+    assert_eq!(one.call("SET key without"), "OK");
+    assert_eq!(one.call("GET key"), "\"without\"");
+    // The isolated replica cannot reach a quorum of two, but serves a read that requires only one
+    // replica.
     let replies =
         three.pipeline(&["GET key", "SET key alone", "V.GET key READ 1"].map(str::to_owned));
     assert!(replies[0].starts_with("-NOREPLICAS 1 of the 2"), "{replies:?}");
     assert!(replies[1].starts_with("-NOREPLICAS 1 of the 2"), "{replies:?}");
     assert!(replies[2].ends_with("\"alone\"]]"), "{replies:?}");
     cluster.network().heal();
-    assert_eq!(agreed(&cluster, &["key".to_owned()]), [set(["alone", "without"])]);
+    assert_eq!(wait_converged(&cluster, &["key".to_owned()]), [set(["alone", "without"])]);
 }
 
-/// Counters, sets and hashes take what was written on both sides of a cut.
+/// Counters, sets and hashes merge the writes from both sides of a network partition.
 #[test]
-fn values_merge_where_a_table_says_so() {
+fn crdt_values_merge_after_a_network_partition() {
     const MERGING: &str = "{ mode: eventual, replicas: 3, durability: interval }
 tables: [ { index: 0, conflict: merge } ]";
     let cluster = Cluster::start_networked_of(3, MERGING);
@@ -249,23 +256,26 @@ tables: [ { index: 0, conflict: merge } ]";
     let looks = ["GET n", "SMEMBERS s", "HGETALL h", "GET text", "TYPE s", "SCARD s", "TTL n"];
     let agree = |cluster: &Cluster| {
         let mut clients: Vec<Client> = cluster.ids().map(|id| cluster.connect(id)).collect();
-        eventually("all copies hold the same", PATIENCE, || {
-            let mut shown = clients.iter_mut().map(|client| looks.map(|look| client.say(look)));
+        eventually("all copies hold the same", TIMEOUT, || {
+            let mut shown = clients.iter_mut().map(|client| looks.map(|look| client.call(look)));
             let first = shown.next()?;
             shown.all(|other| other == first).then_some(first)
         })
     };
-    assert_eq!((one.say("INCRBY n 10"), one.say("SADD s a b")), ("10".into(), "2".into()));
-    assert_eq!((one.say("HSET h name x n 1"), one.say("SET text old")), ("2".into(), "OK".into()));
-    assert!(one.say("SADD n a").starts_with("-WRONGTYPE"));
+    assert_eq!((one.call("INCRBY n 10"), one.call("SADD s a b")), ("10".into(), "2".into()));
+    assert_eq!(
+        (one.call("HSET h name x n 1"), one.call("SET text old")),
+        ("2".into(), "OK".into())
+    );
+    assert!(one.call("SADD n a").starts_with("-WRONGTYPE"));
     agree(&cluster);
 
     cluster.network().isolate(3);
-    assert_eq!((one.say("INCR n"), three.say("DECRBY n 4")), ("11".into(), "6".into()));
-    assert_eq!((one.say("SREM s a"), three.say("SADD s a c")), ("1".into(), "1".into()));
-    assert_eq!((one.say("HINCRBY h n 5"), three.say("HINCRBY h n 7")), ("6".into(), "8".into()));
-    assert_eq!((one.say("HDEL h name"), three.say("HSET h mail m")), ("1".into(), "1".into()));
-    assert_eq!(one.say("SET text new"), "OK");
+    assert_eq!((one.call("INCR n"), three.call("DECRBY n 4")), ("11".into(), "6".into()));
+    assert_eq!((one.call("SREM s a"), three.call("SADD s a c")), ("1".into(), "1".into()));
+    assert_eq!((one.call("HINCRBY h n 5"), three.call("HINCRBY h n 7")), ("6".into(), "8".into()));
+    assert_eq!((one.call("HDEL h name"), three.call("HSET h mail m")), ("1".into(), "1".into()));
+    assert_eq!(one.call("SET text new"), "OK");
     cluster.network().heal();
     let mut merged = agree(&cluster).to_vec();
     assert_eq!(merged[0], "\"7\"");
@@ -276,12 +286,12 @@ tables: [ { index: 0, conflict: merge } ]";
     );
     assert_eq!(merged[1..], ["[\"mail\" \"m\" \"n\" \"13\"]", "\"new\"", "set", "3", "-1"]);
 
-    assert_eq!((one.say("EXPIRE n 100"), one.say("DEL s h")), ("1".into(), "2".into()));
+    assert_eq!((one.call("EXPIRE n 100"), one.call("DEL s h")), ("1".into(), "2".into()));
     assert_eq!(agree(&cluster), ["\"7\"", "[]", "[]", "\"new\"", "none", "0", "100"]);
-    assert_eq!(three.say("DBSIZE"), "2");
+    assert_eq!(three.call("DBSIZE"), "2");
 }
 
-/// A backup has what was written at the same time as it is, and a restore puts it together with what there is.
+/// A backup preserves concurrent siblings, and a restore merges them with the existing data.
 #[test]
 fn a_backup_holds_all_values_of_a_key() {
     const BOTH: &str = "{ mode: eventual, replicas: 2, durability: interval }
@@ -289,38 +299,42 @@ tables: [ { index: 3, conflict: merge } ]";
     let cluster = Cluster::start_networked_of(3, BOTH);
     let mut client = cluster.connect(1);
     for value in ["a", "b"] {
-        assert_eq!(show(&client.ask(&["V.SET", "key", "", value])), "OK");
+        assert_eq!(show(&client.query(&["V.SET", "key", "", value])), "OK");
     }
-    assert_eq!((client.say("SET gone 1"), client.say("DEL gone")), ("OK".into(), "1".into()));
-    assert_eq!((client.say("SELECT 3"), client.say("INCRBY n 7")), ("OK".into(), "7".into()));
-    assert_eq!(client.say("SADD s x y"), "2");
+    assert_eq!((client.call("SET gone 1"), client.call("DEL gone")), ("OK".into(), "1".into()));
+    assert_eq!((client.call("SELECT 3"), client.call("INCRBY n 7")), ("OK".into(), "7".into()));
+    assert_eq!(client.call("SADD s x y"), "2");
 
     let folder = tempfile::TempDir::new().expect("a temporary folder");
     let dir = folder.path().join("backup");
     let dir = dir.to_str().expect("a path in UTF-8");
-    done(&cluster, &["backup", dir]);
+    admin_ok(&cluster, &["backup", dir]);
     let other = Cluster::start_networked_of(3, BOTH);
-    done(&other, &["restore", dir]);
-    done(&other, &["restore", dir, "--force"]);
-    assert_eq!(agreed(&other, &["key", "gone"].map(str::to_owned)), [set(["a", "b"]), set([])]);
+    admin_ok(&other, &["restore", dir]);
+    admin_ok(&other, &["restore", dir, "--force"]);
+    assert_eq!(
+        wait_converged(&other, &["key", "gone"].map(str::to_owned)),
+        [set(["a", "b"]), set([])]
+    );
     let mut client = other.connect(2);
-    assert_eq!(client.say("SELECT 3"), "OK");
-    assert_eq!((client.say("GET n"), client.say("SCARD s")), ("\"7\"".into(), "2".into()));
-    assert_eq!(client.say("INCR n"), "8");
-    // What was deleted since is there again.
-    assert_eq!((client.say("DEL n s"), client.say("SELECT 0")), ("2".into(), "OK".into()));
-    assert_eq!(client.say("DEL key"), "1");
-    agreed(&other, &["key".to_owned()]);
-    done(&other, &["restore", dir]);
-    assert_eq!(agreed(&other, &["key".to_owned()]), [set(["a", "b"])]);
-    assert_eq!((client.say("SELECT 3"), client.say("GET n")), ("OK".into(), "\"7\"".into()));
+    assert_eq!(client.call("SELECT 3"), "OK");
+    assert_eq!((client.call("GET n"), client.call("SCARD s")), ("\"7\"".into(), "2".into()));
+    assert_eq!(client.call("INCR n"), "8");
+    // A restore brings back keys that were deleted after the backup.
+    assert_eq!((client.call("DEL n s"), client.call("SELECT 0")), ("2".into(), "OK".into()));
+    assert_eq!(client.call("DEL key"), "1");
+    wait_converged(&other, &["key".to_owned()]);
+    admin_ok(&other, &["restore", dir]);
+    assert_eq!(wait_converged(&other, &["key".to_owned()]), [set(["a", "b"])]);
+    assert_eq!((client.call("SELECT 3"), client.call("GET n")), ("OK".into(), "\"7\"".into()));
 
     let strong = Cluster::start();
     let (code, _, err) = admin(&strong, &["restore", dir]);
     assert!(code == Some(1) && err.contains("was eventual in the backup"), "{err}");
 }
 
-/// Keys that the cluster's tables cannot take are noticed before any that it holds is deleted.
+/// A restore detects keys that are incompatible with the target tables before it deletes any
+/// existing key.
 #[test]
 fn a_restore_into_tables_of_another_kind_changes_nothing() {
     const FIRST: &str = "{ mode: strong, replicas: 1, durability: interval }
@@ -330,11 +344,11 @@ tables: [ { index: 1, conflict: merge }, { index: 2, mode: strong } ]";
     let (first, other) =
         (Cluster::start_networked_of(1, FIRST), Cluster::start_networked_of(1, OTHER));
     let (mut from, mut to) = (first.connect(1), other.connect(1));
-    assert_eq!(to.say("SET kept 1"), "OK");
+    assert_eq!(to.call("SET kept 1"), "OK");
     let folder = tempfile::TempDir::new().expect("a temporary folder");
     let take = |name: &str| {
         let dir = folder.path().join(name).to_str().expect("a path in UTF-8").to_owned();
-        done(&first, &["backup", &dir]);
+        admin_ok(&first, &["backup", &dir]);
         dir
     };
     for (table, write, words) in [
@@ -350,23 +364,25 @@ tables: [ { index: 1, conflict: merge }, { index: 2, mode: strong } ]";
             "table 2 was eventual with conflict: merge in the backup (key \"set\"), and is strong in",
         ),
     ] {
-        assert_eq!(from.say(&format!("SELECT {table}")), "OK");
-        assert!(["1", "OK"].contains(&from.say(write).as_str()));
+        assert_eq!(from.call(&format!("SELECT {table}")), "OK");
+        assert!(["1", "OK"].contains(&from.call(write).as_str()));
         let dir = take(&table.to_string());
         let (code, _, err) = admin(&other, &["restore", &dir, "--force"]);
         assert!(code == Some(1) && err.contains(words), "{err}");
-        assert_eq!(to.say("GET kept"), "\"1\"");
-        assert_eq!(from.say("FLUSHALL"), "OK");
+        assert_eq!(to.call("GET kept"), "\"1\"");
+        assert_eq!(from.call("FLUSHALL"), "OK");
     }
-    // Strings of a strong table go into any, however they came about.
-    assert_eq!((from.say("SELECT 0"), from.say("APPEND text a")), ("OK".into(), "1".into()));
-    done(&other, &["restore", &take("strings"), "--force"]);
-    assert_eq!((to.say("GET text"), to.say("EXISTS kept")), ("\"a\"".into(), "0".into()));
+    // Strings from a strong table can be restored into any table, regardless of the command that
+    // created them.
+    assert_eq!((from.call("SELECT 0"), from.call("APPEND text a")), ("OK".into(), "1".into()));
+    admin_ok(&other, &["restore", &take("strings"), "--force"]);
+    assert_eq!((to.call("GET text"), to.call("EXISTS kept")), ("\"a\"".into(), "0".into()));
 }
 
-/// The status of a node tells what its copies owe to others, and when they were compared.
+/// `/status` reports the size of each replica's hinted handoff queue and the time of its last
+/// anti-entropy round.
 #[test]
-fn a_status_tells_how_far_copies_are() {
+fn status_reports_replication_lag() {
     let cluster = Cluster::start_networked_of(3, EVENTUAL);
     let mut client = cluster.connect(1);
     let copies = |cluster: &Cluster| -> Option<Vec<serde_json::Value>> {
@@ -379,34 +395,35 @@ fn a_status_tells_how_far_copies_are() {
         copies.iter().filter_map(|copy| copy[name].as_u64()).sum()
     };
     cluster.network().isolate(1);
-    (0..50).for_each(|n| assert_eq!(client.say(&format!("SET key:{n} {n}")), "OK"));
-    eventually("two copies are owed fifty keys", PATIENCE, || {
+    (0..50).for_each(|n| assert_eq!(client.call(&format!("SET key:{n} {n}")), "OK"));
+    eventually("two copies are owed fifty keys", TIMEOUT, || {
         let copies = copies(&cluster)?;
         (sum(&copies, "keys_owed") == 100 && sum(&copies, "behind_ms") > 0).then_some(())
     });
     cluster.network().heal();
-    eventually("nothing is owed, and all were compared", PATIENCE, || {
+    eventually("nothing is owed, and all were compared", TIMEOUT, || {
         let copies = copies(&cluster)?;
         let compared = copies.iter().all(|copy| copy["compared_ms_ago"].is_u64());
         (sum(&copies, "keys_owed") == 0 && compared).then_some(())
     });
 }
 
-/// Nothing is moved between tables that promise different things, and nobody waits for it.
+/// Commands that move data between strong and eventual tables are rejected immediately.
 #[test]
-fn strong_and_eventual_tables_keep_apart() {
+fn commands_across_strong_and_eventual_tables_are_rejected() {
     const BESIDE: &str = "{ mode: strong, replicas: 3, durability: interval }
 tables: [ { index: 2, mode: eventual } ]";
     let cluster = Cluster::start_networked_of(3, BESIDE);
     let mut client = cluster.connect(1);
-    assert_eq!(client.say("SET key 1"), "OK");
+    assert_eq!(client.call("SET key 1"), "OK");
     for line in ["COPY key other DB 2", "MOVE key 2"] {
-        let reply = client.say(line);
+        let reply = client.call(line);
         assert!(reply.contains("between tables of mode eventual and others"), "{line}: {reply}");
         let replies = client.pipeline(&["MULTI", line, "EXEC"].map(str::to_owned));
         assert!(replies[2].contains("between tables of mode eventual"), "{line}: {replies:?}");
     }
-    // Only FLUSHALL reaches all copies, so nothing else may clear or swap an eventual table.
+    // Only `FLUSHALL` reaches all replicas, so no other command may clear or swap an eventual
+    // table.
     for lines in [
         &["MULTI", "SWAPDB 0 2", "EXEC"][..],
         &["MULTI", "SELECT 2", "FLUSHDB", "SELECT 0", "EXEC"],
@@ -416,23 +433,24 @@ tables: [ { index: 2, mode: eventual } ]";
         assert!(replies.concat().contains("mode eventual"), "{replies:?}");
     }
     let reply =
-        show(&client.ask(&["EVAL", "redis.call('select', 2) return redis.call('flushdb')", "0"]));
+        show(&client.query(&["EVAL", "redis.call('select', 2) return redis.call('flushdb')", "0"]));
     assert!(reply.contains("mode eventual"), "{reply}");
-    assert_eq!((client.say("INCR key"), client.say("SELECT 2")), ("2".into(), "OK".into()));
-    let reply = show(&client.ask(&["V.SET", "key", "", "x", "WRITE", "7"]));
+    assert_eq!((client.call("INCR key"), client.call("SELECT 2")), ("2".into(), "OK".into()));
+    let reply = show(&client.query(&["V.SET", "key", "", "x", "WRITE", "7"]));
     assert!(reply.starts_with("-NOREPLICAS 3 of the 7"), "{reply}");
-    assert_eq!(client.say("GET key"), "\"x\"");
-    // It would be longer than any item, with what is kept beside it.
+    assert_eq!(client.call("GET key"), "\"x\"");
+    // Together with its metadata, the value would exceed the maximum item size.
     for line in ["SETRANGE long 536870911 x", "SETBIT long 4294967295 1"] {
-        assert!(client.say(line).contains("64 MiB together"), "{line}");
+        assert!(client.call(line).contains("64 MiB together"), "{line}");
     }
-    assert_eq!(client.say("EXISTS long"), "0");
+    assert_eq!(client.call("EXISTS long"), "0");
 }
 
-/// Waits until every copy has compared itself with the others since this call, and owes them nothing.
-fn wait_compared(cluster: &Cluster) {
+/// Waits until every replica has completed anti-entropy with its peers since this call, and has
+/// empty handoff queues.
+fn wait_for_anti_entropy(cluster: &Cluster) {
     let start = Instant::now();
-    eventually("all copies were compared", PATIENCE, || {
+    eventually("all copies were compared", TIMEOUT, || {
         let is_done = |id: u16| {
             let elapsed = start.elapsed().as_millis() as u64;
             let status = cluster.status(id)?;
@@ -473,11 +491,11 @@ fn flushall_is_not_undone_by_pending_replication() {
     for is_stalled in [false, true] {
         cluster.network().cut(2, 3, is_stalled);
         for_all(&mut clients[1], &names, "SET {} old", "OK");
-        assert_eq!(clients[0].say("FLUSHALL"), "OK");
-        assert_eq!(clients[1].say("SET key:0 new"), "OK");
+        assert_eq!(clients[0].call("FLUSHALL"), "OK");
+        assert_eq!(clients[1].call("SET key:0 new"), "OK");
         cluster.network().heal();
-        wait_compared(&cluster);
-        let held = agreed(&cluster, &names);
+        wait_for_anti_entropy(&cluster);
+        let held = wait_converged(&cluster, &names);
         assert_eq!((&held[0], held.iter().flatten().count()), (&set(["new"]), 1));
     }
 }
@@ -489,16 +507,16 @@ tables: [ { index: 0, read: 2, write: 2 }, { index: 1, read: 2, write: 2, confli
     let cluster = Cluster::start_networked_of(3, MAJORITY);
     let (mut one, mut three) = (cluster.connect(1), cluster.connect(3));
     for n in 0..10 {
-        assert_eq!(one.say("FLUSHALL"), "OK");
-        assert_eq!(one.say(&format!("SET key {n}")), "OK");
-        assert_eq!(three.say("GET key"), format!("\"{n}\""));
+        assert_eq!(one.call("FLUSHALL"), "OK");
+        assert_eq!(one.call(&format!("SET key {n}")), "OK");
+        assert_eq!(three.call("GET key"), format!("\"{n}\""));
     }
     for line in ["DEL a", "UNLINK b c", "EXPIRE d 10", "PERSIST e"] {
-        assert_eq!(one.say(line), "0", "{line}");
+        assert_eq!(one.call(line), "0", "{line}");
     }
-    assert_eq!((one.say("GETDEL f"), one.say("GETEX g EX 5")), ("nil".into(), "nil".into()));
-    assert_eq!((one.say("DBSIZE"), one.say("SELECT 1")), ("1".into(), "OK".into()));
-    assert_eq!((one.say("SREM s x"), one.say("HDEL h x")), ("0".into(), "0".into()));
+    assert_eq!((one.call("GETDEL f"), one.call("GETEX g EX 5")), ("nil".into(), "nil".into()));
+    assert_eq!((one.call("DBSIZE"), one.call("SELECT 1")), ("1".into(), "OK".into()));
+    assert_eq!((one.call("SREM s x"), one.call("HDEL h x")), ("0".into(), "0".into()));
 }
 
 /// The survivors keep only their watermarks of the deletions, through a snapshot and a restart.
@@ -513,9 +531,9 @@ tables: [ { index: 1, mode: strong } ]";
     // Each node collects the tombstones of the last keys once its watermarks cover node 3's writes.
     let last: Vec<String> = old.iter().map(|key| format!("{{{key}}}last")).collect();
     for_all(&mut cluster.connect(3), &[&old[..], &last].concat(), "SET {} 1", "OK");
-    agreed(&cluster, &last);
+    wait_converged(&cluster, &last);
     for_all(&mut cluster.connect(3), &last, "DEL {}", "1");
-    eventually("the watermarks cover the keys", PATIENCE, || {
+    eventually("the watermarks cover the keys", TIMEOUT, || {
         cluster.ids().all(|id| records(&cluster, id) == Some(100)).then_some(())
     });
     cluster.kill(3);
@@ -523,45 +541,46 @@ tables: [ { index: 1, mode: strong } ]";
     for_all(&mut client, &long[..1_000], "SET {} 1 PX 100", "OK");
     for_all(&mut client, &long[1_000..], "SET {} 1", "OK");
     for_all(&mut client, &long[1_000..], "DEL {}", "1");
-    assert_eq!(strong.say("SELECT 1"), "OK");
+    assert_eq!(strong.call("SELECT 1"), "OK");
     for id in [1, 2] {
-        assert_eq!(cluster.connect(id).say("CONFIG SET maxmemory 1000000"), "OK");
+        assert_eq!(cluster.connect(id).call("CONFIG SET maxmemory 1000000"), "OK");
     }
-    eventually("the tombstones are collected", PATIENCE, || {
+    eventually("the tombstones are collected", TIMEOUT, || {
         [1, 2].iter().all(|id| records(&cluster, *id) == Some(0)).then_some(())
     });
-    eventually("strong tables accept writes", PATIENCE, || {
-        (strong.say("SET k 1") == "OK").then_some(())
+    eventually("strong tables accept writes", TIMEOUT, || {
+        (strong.call("SET k 1") == "OK").then_some(())
     });
 
     for id in [1, 2] {
-        let made: usize = cluster.connect(id).say("CLUSTER SNAPSHOT").parse().expect("a count");
-        eventually("the snapshots are written", PATIENCE, || {
+        let made: usize = cluster.connect(id).call("CLUSTER SNAPSHOT").parse().expect("a count");
+        eventually("the snapshots are written", TIMEOUT, || {
             (cluster.log(id).matches("snapshot of partition").count() >= made).then_some(())
         });
         cluster.kill(id);
     }
     cluster.start_all();
-    assert!(agreed(&cluster, &old).iter().all(BTreeSet::is_empty));
+    assert!(wait_converged(&cluster, &old).iter().all(BTreeSet::is_empty));
 }
 
-/// A copy that loses power or its disk gets a new writer id. Its earlier writes must stay collectable.
+/// A replica that loses power or its disk gets a new writer ID. Its earlier writes must stay
+/// collectable.
 #[test]
 fn tombstones_of_replaced_writers_are_collected() {
     let mut cluster = Cluster::start_networked_of(3, EVENTUAL);
     let names: Vec<String> = (0..50).map(|n| format!("key:{n}")).collect();
     for loses_disk in [false, true] {
         for_all(&mut cluster.connect(3), &names, "SET {} 1", "OK");
-        agreed(&cluster, &names);
+        wait_converged(&cluster, &names);
         cluster.kill(3);
         match loses_disk {
             true => fs::remove_dir_all(cluster.data(3)).expect("its disk is lost"),
             false => cluster.edit_identity(3, "boot", "another"),
         }
         cluster.start_all();
-        assert!(agreed(&cluster, &names).iter().all(|values| *values == set(["1"])));
+        assert!(wait_converged(&cluster, &names).iter().all(|values| *values == set(["1"])));
         for_all(&mut cluster.connect(1), &names, "DEL {}", "1");
-        eventually("the tombstones are collected", PATIENCE, || {
+        eventually("the tombstones are collected", TIMEOUT, || {
             cluster.ids().all(|id| records(&cluster, id) == Some(0)).then_some(())
         });
     }
@@ -577,7 +596,7 @@ fn a_volume_snapshot_of_one_node_deletes_no_later_write() {
     assert!(copied.expect("cp").success());
     cluster.resume(3);
     for_all(&mut cluster.connect(3), &names("lost"), "SET {} 1", "OK");
-    agreed(&cluster, &names("lost"));
+    wait_converged(&cluster, &names("lost"));
 
     cluster.kill(3);
     fs::remove_dir_all(cluster.data(3)).expect("the directory is removed");
@@ -588,11 +607,11 @@ fn a_volume_snapshot_of_one_node_deletes_no_later_write() {
     // A tombstone is collected only after the writer's watermark has advanced.
     for_all(&mut cluster.connect(3), &names("new"), "SET {} 1", "OK");
     for_all(&mut cluster.connect(3), &names("new"), "DEL {}", "1");
-    eventually("the watermark advances", PATIENCE, || (records(&cluster, 3)? == 0).then_some(()));
+    eventually("the watermark advances", TIMEOUT, || (records(&cluster, 3)? == 0).then_some(()));
 
     cluster.network().heal();
-    wait_compared(&cluster);
-    assert!(agreed(&cluster, &names("lost")).iter().all(|values| *values == set(["1"])));
+    wait_for_anti_entropy(&cluster);
+    assert!(wait_converged(&cluster, &names("lost")).iter().all(|values| *values == set(["1"])));
 }
 
 /// The dots in the backup are below the watermarks of the cluster that made it.
@@ -603,20 +622,20 @@ tables: [ { index: 3, conflict: merge } ]";
     let cluster = Cluster::start_networked_of(3, BOTH);
     let (names, mut client, mut merging) =
         (["key".to_owned()], cluster.connect(1), cluster.connect(2));
-    assert_eq!((client.say("SET key 1"), merging.say("SELECT 3")), ("OK".into(), "OK".into()));
-    assert_eq!(merging.say("INCRBY n 7"), "7");
+    assert_eq!((client.call("SET key 1"), merging.call("SELECT 3")), ("OK".into(), "OK".into()));
+    assert_eq!(merging.call("INCRBY n 7"), "7");
     let folder = tempfile::TempDir::new().expect("a temporary folder");
     let dir = folder.path().join("backup");
     let dir = dir.to_str().expect("a path in UTF-8");
-    done(&cluster, &["backup", dir]);
-    assert_eq!((client.say("DEL key"), merging.say("DEL n")), ("1".into(), "1".into()));
-    eventually("the tombstones are collected", PATIENCE, || {
+    admin_ok(&cluster, &["backup", dir]);
+    assert_eq!((client.call("DEL key"), merging.call("DEL n")), ("1".into(), "1".into()));
+    eventually("the tombstones are collected", TIMEOUT, || {
         cluster.ids().all(|id| records(&cluster, id) == Some(0)).then_some(())
     });
     for arguments in [&["restore", dir][..], &["restore", dir, "--force"]] {
-        done(&cluster, arguments);
-        wait_compared(&cluster);
-        assert_eq!(agreed(&cluster, &names), [set(["1"])]);
-        assert_eq!(merging.say("GET n"), "\"7\"");
+        admin_ok(&cluster, arguments);
+        wait_for_anti_entropy(&cluster);
+        assert_eq!(wait_converged(&cluster, &names), [set(["1"])]);
+        assert_eq!(merging.call("GET n"), "\"7\"");
     }
 }

@@ -1,13 +1,13 @@
 //! A transaction evaluates expiry, and counts TTLs, at one timestamp on all of its partitions.
 
-use crate::harness::{Client, Cluster, PATIENCE, show};
+use crate::harness::{Client, Cluster, TIMEOUT, show};
 use crate::scripts::hold;
 use std::time::Instant;
 
 /// Lua that runs for a few hundred milliseconds.
 const SPIN: &str = "for i = 1, 2e7 do end";
 
-/// A TTL that no test waits for.
+/// A TTL, in milliseconds, that is too long to expire during a test.
 const LONG_MS: u64 = 600_000;
 
 fn exec(client: &mut Client, commands: &[String]) -> String {
@@ -16,15 +16,15 @@ fn exec(client: &mut Client, commands: &[String]) -> String {
 }
 
 fn number(client: &mut Client, line: &str) -> u64 {
-    let reply = client.say(line);
+    let reply = client.call(line);
     reply.trim_matches(['[', ']']).parse().unwrap_or_else(|_| panic!("{line}: {reply}"))
 }
 
 /// Lets `ms` pass on the nodes, and then kills the function that holds a key.
 fn release_after(cluster: &Cluster, ms: u64) {
     let mut client = cluster.connect(3);
-    assert_eq!(client.say(&format!("DEBUG SLEEP {}", ms as f64 / 1000.0)), "OK");
-    assert_eq!(client.say("FUNCTION KILL"), "OK");
+    assert_eq!(client.call(&format!("DEBUG SLEEP {}", ms as f64 / 1000.0)), "OK");
+    assert_eq!(client.call("FUNCTION KILL"), "OK");
 }
 
 /// Reads two keys together until they have expired, and checks that they expire together.
@@ -34,9 +34,9 @@ fn expire_together(client: &mut Client, keys: [&str; 2]) {
     let begun = Instant::now();
     for turn in 0.. {
         let (reply, alive, gone) = match turn % 4 {
-            0 => (client.say(&format!("MGET {a} {b}")), "[\"1\" \"1\"]", "[nil nil]"),
-            1 => (client.say(&format!("EXISTS {a} {b}")), "2", "0"),
-            2 => (show(&client.ask(&["EVAL", script, "1", a, b])), "[1 1]", "[0 0]"),
+            0 => (client.call(&format!("MGET {a} {b}")), "[\"1\" \"1\"]", "[nil nil]"),
+            1 => (client.call(&format!("EXISTS {a} {b}")), "2", "0"),
+            2 => (show(&client.query(&["EVAL", script, "1", a, b])), "[1 1]", "[0 0]"),
             _ => (
                 exec(client, &keys.map(|key| format!("GETEX {key}"))),
                 "[\"1\" \"1\"]",
@@ -47,12 +47,12 @@ fn expire_together(client: &mut Client, keys: [&str; 2]) {
             return;
         }
         assert_eq!(reply, alive, "turn {turn}");
-        assert!(begun.elapsed() < PATIENCE, "the keys do not expire");
+        assert!(begun.elapsed() < TIMEOUT, "the keys do not expire");
     }
 }
 
 #[test]
-fn ttls_count_from_one_timestamp_after_a_share_waited() {
+fn ttls_count_from_one_timestamp_after_a_part_waited() {
     for cluster in [Cluster::start(), Cluster::start_in_memory()] {
         let (a, b) = (cluster.key_on(1, "a"), cluster.key_on(2, "b"));
         // A later transaction of the holder's node is younger, so it waits and does not wound.
@@ -72,10 +72,11 @@ fn ttls_count_from_one_timestamp_after_a_share_waited() {
 }
 
 #[test]
-fn keys_that_expire_while_a_share_waits_are_expired_for_all_shares() {
+fn keys_that_expire_while_a_part_waits_are_expired_for_all_parts() {
     let cluster = Cluster::start();
     let (a, b) = (cluster.key_on(1, "a"), cluster.key_on(2, "b"));
-    // It is in the partition of `b`, so the share with `b` waits for it.
+    // This key is in the partition of `b`, so the transaction part that contains `b` waits for its
+    // lock.
     let held = format!("{{{b}}}held");
     let mut client = cluster.connect(3);
     let script = "return redis.call('exists', KEYS[1], KEYS[2])";
@@ -86,7 +87,7 @@ fn keys_that_expire_while_a_share_waits_are_expired_for_all_shares() {
         (&["EVAL", script, "3", &a, &b, &held], "0"),
     ];
     for (request, expected) in requests {
-        client.say(&format!("DEL {held}"));
+        client.call(&format!("DEL {held}"));
         let _holder = hold(&cluster, 3, &held);
         assert_eq!(
             exec(&mut client, &[&a, &b].map(|key| format!("SET {key} 1 PX 400"))),
@@ -94,13 +95,13 @@ fn keys_that_expire_while_a_share_waits_are_expired_for_all_shares() {
         );
         std::thread::scope(|scope| {
             scope.spawn(|| release_after(&cluster, 500));
-            assert_eq!(show(&client.ask(request)), expected, "{request:?}");
+            assert_eq!(show(&client.query(request)), expected, "{request:?}");
         });
     }
 }
 
 #[test]
-fn keys_expire_together_whatever_the_clocks_say() {
+fn keys_expire_together_despite_clock_skew() {
     for ahead in [[0, 20, 0], [0, 60_000, 0]] {
         let Some(cluster) = Cluster::start_with_clocks(ahead) else { return };
         let (a, b) = (cluster.key_on(1, "a"), cluster.key_on(2, "b"));
@@ -109,7 +110,7 @@ fn keys_expire_together_whatever_the_clocks_say() {
             let sets = [&a, &b].map(|key| format!("SET {key} 1 PX 300"));
             assert_eq!(exec(&mut client, &sets), "[OK OK]");
             expire_together(&mut client, [&a, &b]);
-            assert_eq!([&a, &b].map(|key| client.say(&format!("GET {key}"))), ["nil", "nil"]);
+            assert_eq!([&a, &b].map(|key| client.call(&format!("GET {key}"))), ["nil", "nil"]);
         }
     }
 }
@@ -120,7 +121,7 @@ fn ttls_of_a_long_script_count_from_its_commit() {
     let [a, b, hash, old] = [(1, "a"), (2, "b"), (3, "hash"), (1, "old")]
         .map(|(node, name)| cluster.key_on(node, name));
     let mut client = cluster.connect(1);
-    assert_eq!(client.say(&format!("SET {old} 1 PX {}", 2 * LONG_MS)), "OK");
+    assert_eq!(client.call(&format!("SET {old} 1 PX {}", 2 * LONG_MS)), "OK");
     let old_expiry = number(&mut client, &format!("PEXPIRETIME {old}"));
     // The script returns the expiry that it sees, which counts from its start.
     let script = format!(
@@ -129,7 +130,7 @@ fn ttls_of_a_long_script_count_from_its_commit() {
          redis.call('psetex', 'temporary', {LONG_MS}, 1) redis.call('rename', 'temporary', KEYS[2]) \
          return redis.call('pexpiretime', KEYS[1])"
     );
-    let seen = show(&client.ask(&["EVAL", &script, "4", &a, &b, &hash, &old]));
+    let seen = show(&client.query(&["EVAL", &script, "4", &a, &b, &hash, &old]));
     let expiry = number(&mut client, &format!("PEXPIRETIME {a}"));
     assert!(expiry > seen.parse().expect("a timestamp"), "{expiry} is not after {seen}");
     assert_eq!(number(&mut client, &format!("PEXPIRETIME {b}")), expiry);
@@ -145,7 +146,7 @@ fn keys_that_a_script_finds_late_share_its_timestamp() {
     for round in 0..20 {
         let b = format!("{b}{round}");
         let script = format!("return redis.call('set', ARGV[1], 1, 'px', {LONG_MS})");
-        let mut queue = |words: &[&str]| show(&client.ask(words));
+        let mut queue = |words: &[&str]| show(&client.query(words));
         queue(&["MULTI"]);
         queue(&["SET", &a, "1", "PX", &LONG_MS.to_string()]);
         queue(&["EVAL", &script, "0", &b]);

@@ -1,66 +1,67 @@
-//! Leaders die, hang and are cut off while clients outside count what was acknowledged.
+//! Tests that kill, pause and isolate leaders while clients record which writes were acknowledged.
 
-use crate::count::counted;
-use crate::harness::{Client, Cluster, PATIENCE, Protocol, eventually};
+use crate::audit::run_audited;
+use crate::harness::{Client, Cluster, Protocol, TIMEOUT, eventually};
 use std::time::{Duration, Instant};
 
-/// Longer than any election takes, and than peers put up with silence.
+/// A fault duration that exceeds both the length of any election and the link timeout between
+/// nodes.
 const LONG: Duration = Duration::from_millis(4_000);
 
-/// Longer than an election timeout; the link between nodes outlives it.
+/// A fault duration that exceeds the election timeout but not the link timeout.
 const PAST_AN_ELECTION: Duration = Duration::from_millis(1_500);
 
 #[test]
-fn what_was_acknowledged_outlives_kills() {
+fn acknowledged_writes_survive_kills() {
     let mut cluster = Cluster::start();
-    counted(&mut cluster, "kill", |cluster, count| {
+    run_audited(&mut cluster, "kill", |cluster, count| {
         for id in [1, 2, 3, 1] {
-            count.more(100);
+            count.wait_for_acks(100);
             cluster.kill(id);
-            count.more(100);
+            count.wait_for_acks(100);
             cluster.spawn(id);
             cluster.wait_ready(id);
         }
-        count.more(100);
+        count.wait_for_acks(100);
     });
-    cluster.wait_at_rest();
+    cluster.wait_idle();
 }
 
 #[test]
-fn what_was_acknowledged_outlives_pauses() {
+fn acknowledged_writes_survive_pauses() {
     let mut cluster = Cluster::start();
-    counted(&mut cluster, "pause", |cluster, count| {
+    run_audited(&mut cluster, "pause", |cluster, count| {
         for (id, pause) in [(1, PAST_AN_ELECTION), (2, LONG), (3, PAST_AN_ELECTION)] {
-            count.more(100);
+            count.wait_for_acks(100);
             cluster.pause(id);
             std::thread::sleep(pause);
             cluster.resume(id);
         }
-        count.more(100);
+        count.wait_for_acks(100);
     });
-    cluster.wait_at_rest();
+    cluster.wait_idle();
 }
 
 #[test]
-fn what_was_acknowledged_outlives_a_kill_of_all() {
+fn acknowledged_writes_survive_killing_all_nodes() {
     let mut cluster = Cluster::start();
-    counted(&mut cluster, "all", |cluster, count| {
+    run_audited(&mut cluster, "all", |cluster, count| {
         for _ in 0..2 {
-            count.more(200);
+            count.wait_for_acks(200);
             cluster.ids().for_each(|id| cluster.process(id).signal("KILL"));
             cluster.ids().for_each(|id| cluster.kill(id));
             cluster.start_all();
         }
-        count.more(100);
+        count.wait_for_acks(100);
     });
-    cluster.wait_at_rest();
+    cluster.wait_idle();
 }
 
 #[test]
-fn what_was_acknowledged_outlives_a_clean_stop_of_all() {
+fn acknowledged_writes_survive_a_clean_shutdown() {
     let mut cluster = Cluster::start();
-    counted(&mut cluster, "stop", |cluster, count| {
-        count.more(200);
+    run_audited(&mut cluster, "stop", |cluster, count| {
+        count.wait_for_acks(200);
         cluster.ids().for_each(|id| cluster.process(id).signal("TERM"));
         for id in cluster.ids() {
             let status = cluster.process(id).wait();
@@ -68,17 +69,17 @@ fn what_was_acknowledged_outlives_a_clean_stop_of_all() {
             cluster.kill(id);
         }
         cluster.start_all();
-        count.more(100);
+        count.wait_for_acks(100);
     });
-    cluster.wait_at_rest();
+    cluster.wait_idle();
 }
 
 #[test]
-fn what_was_acknowledged_outlives_cuts() {
+fn acknowledged_writes_survive_network_partitions() {
     let mut cluster = Cluster::start_networked();
-    counted(&mut cluster, "cut", |cluster, count| {
+    run_audited(&mut cluster, "cut", |cluster, count| {
         for (id, reset) in [(1, true), (2, false), (3, true)] {
-            count.more(100);
+            count.wait_for_acks(100);
             cluster.network().isolate(id);
             std::thread::sleep(PAST_AN_ELECTION);
             if reset {
@@ -86,41 +87,42 @@ fn what_was_acknowledged_outlives_cuts() {
             }
             cluster.network().heal();
         }
-        // One direction only: node 1 hears nobody, but is heard.
-        count.more(100);
+        // Cut one direction only: node 1 can send, but receives nothing.
+        count.wait_for_acks(100);
         cluster.network().cut(2, 1, true);
         cluster.network().cut(3, 1, true);
         std::thread::sleep(LONG);
         cluster.network().heal();
-        count.more(100);
+        count.wait_for_acks(100);
     });
-    cluster.wait_at_rest();
+    cluster.wait_idle();
 }
 
-/// A leader that was stopped does not know that it leads no more: it must ask before it answers.
+/// A resumed leader does not know that it was replaced, so it must confirm its leadership before it
+/// replies.
 #[test]
-fn a_leader_that_slept_through_its_successor_serves_nothing_stale() {
+fn resumed_former_leader_serves_no_stale_reads() {
     let mut cluster = Cluster::start();
     for round in 0..3 {
         let key = cluster.key_on(1, &format!("stale:{round}"));
         let mut one = cluster.connect(1);
-        assert_eq!(one.say(&format!("SET {key} old")), "OK");
-        let leader = eventually("somebody leads", PATIENCE, || cluster.leader_now(&key, 2));
+        assert_eq!(one.call(&format!("SET {key} old")), "OK");
+        let leader = eventually("somebody leads", TIMEOUT, || cluster.current_leader(&key, 2));
         let asker = leader % 3 + 1;
-        // Connected before, so that it is the sleeper's own Session that answers.
-        let mut sleepers: Vec<Client> = (0..8).map(|_| cluster.connect(leader)).collect();
-        sleepers
+        // Connect before the pause, so that the paused leader's own Sessions handle the requests.
+        let mut leader_clients: Vec<Client> = (0..8).map(|_| cluster.connect(leader)).collect();
+        leader_clients
             .iter_mut()
-            .for_each(|client| assert_eq!(client.say(&format!("GET {key}")), "\"old\""));
+            .for_each(|client| assert_eq!(client.call(&format!("GET {key}")), "\"old\""));
         cluster.pause(leader);
         let mut other = cluster.connect(asker);
         let value = format!("new:{round}");
-        eventually("another node leads", PATIENCE, || {
-            (other.say(&format!("SET {key} {value}")) == "OK").then_some(())
+        eventually("another node leads", TIMEOUT, || {
+            (other.call(&format!("SET {key} {value}")) == "OK").then_some(())
         });
-        // The questions wait in the sleeper's sockets.
+        // The requests wait in the paused leader's sockets.
         std::thread::scope(|scope| {
-            let asked: Vec<_> = sleepers
+            let asked: Vec<_> = leader_clients
                 .iter_mut()
                 .enumerate()
                 .map(|(n, client)| {
@@ -128,52 +130,53 @@ fn a_leader_that_slept_through_its_successor_serves_nothing_stale() {
                         0 => format!("GET {key}"),
                         _ => format!("APPEND {key} !"),
                     };
-                    scope.spawn(move || (n, client.say(&line)))
+                    scope.spawn(move || (n, client.call(&line)))
                 })
                 .collect();
             std::thread::sleep(Duration::from_millis(50));
             cluster.resume(leader);
             for asked in asked {
                 let (n, reply) = asked.join().expect("a client");
-                let sound = match n % 2 {
+                let is_valid = match n % 2 {
                     0 => reply.starts_with(&format!("\"{value}")) || reply.starts_with('-'),
                     _ => {
                         reply.parse::<usize>().is_ok_and(|length| length > value.len())
                             || reply.starts_with('-')
                     }
                 };
-                assert!(sound, "the sleeper answers {reply}");
+                assert!(is_valid, "the sleeper answers {reply}");
             }
         });
         cluster.wait_ready(leader);
     }
 }
 
-/// A partitioned leader keeps its clients, but not its office: no lease outlives the election.
+/// An isolated leader keeps its clients but loses its leadership. Its lease expires before a new
+/// leader is elected.
 #[test]
 fn a_leader_that_is_cut_off_neither_serves_nor_acknowledges() {
     let cluster = Cluster::start_networked();
     let key = cluster.key_on(1, "cut");
-    assert_eq!(cluster.connect(1).say(&format!("SET {key} 0")), "OK");
-    let leader = eventually("somebody leads", PATIENCE, || cluster.leader_now(&key, 2));
+    assert_eq!(cluster.connect(1).call(&format!("SET {key} 0")), "OK");
+    let leader = eventually("somebody leads", TIMEOUT, || cluster.current_leader(&key, 2));
     let mut inside = cluster.connect(leader);
     let mut outside = cluster.connect(leader % 3 + 1);
     cluster.network().isolate(leader);
     let cut = Instant::now();
     let stale = std::thread::scope(|scope| {
-        // The majority moves on and counts; whoever asks the leader that was cut off may get what
-        // was true before its lease ended, or nothing.
+        // The majority elects a new leader and writes. The isolated leader may return the old value
+        // until its lease expires, and then only errors.
         let key = &key;
         let reader = scope.spawn(move || {
             let mut seen = Vec::new();
             while cut.elapsed() < LONG {
                 let asked = Instant::now();
-                seen.push((asked, inside.say(&format!("GET {key}"))));
+                seen.push((asked, inside.call(&format!("GET {key}"))));
             }
             seen
         });
-        let first = eventually("the majority goes on", PATIENCE, || {
-            (outside.say(&format!("SET {key} 1")) == "OK").then(Instant::now)
+        let first = eventually("the majority goes on", TIMEOUT, || {
+            (outside.call(&format!("SET {key} 1")) == "OK").then(Instant::now)
         });
         println!("acknowledged by the majority {:?} after the cut", first - cut);
         let seen = reader.join().expect("a reader");
@@ -184,36 +187,36 @@ fn a_leader_that_is_cut_off_neither_serves_nor_acknowledges() {
     cluster.network().heal();
     let mut healed =
         Client::connect(cluster.ports(leader).client, Protocol::Resp2).expect("served");
-    eventually("the node that was cut off serves again", PATIENCE, || {
-        (healed.say(&format!("GET {key}")) == "\"1\"").then_some(())
+    eventually("the node that was cut off serves again", TIMEOUT, || {
+        (healed.call(&format!("GET {key}")) == "\"1\"").then_some(())
     });
 }
 
-/// How long a client that does nothing but write is without an answer, by rounds of `hurt` and
-/// recovery.
-fn gaps(rounds: usize, mut hurt: impl FnMut(&mut Cluster, u16)) -> Vec<Duration> {
+/// Runs `rounds` rounds in which `inject` stops a leader while a client keeps writing. Returns the
+/// longest interval between successful writes in each round, sorted.
+fn gaps(rounds: usize, mut inject: impl FnMut(&mut Cluster, u16)) -> Vec<Duration> {
     let mut cluster = Cluster::start();
     let mut gaps = Vec::new();
     for round in 0..rounds {
         let key = cluster.key_on(1 + (round % 3) as u16, "gap");
         let mut client = cluster.connect(1);
-        eventually("the key is written", PATIENCE, || {
-            (client.say(&format!("SET {key} x")) == "OK").then_some(())
+        eventually("the key is written", TIMEOUT, || {
+            (client.call(&format!("SET {key} x")) == "OK").then_some(())
         });
-        let victim = eventually("somebody leads", PATIENCE, || cluster.leader_now(&key, 1));
+        let victim = eventually("somebody leads", TIMEOUT, || cluster.current_leader(&key, 1));
         let mut client = cluster.connect(victim % 3 + 1);
-        assert_eq!(client.say(&format!("SET {key} x")), "OK");
+        assert_eq!(client.call(&format!("SET {key} x")), "OK");
         let begun = Instant::now();
-        hurt(&mut cluster, victim);
+        inject(&mut cluster, victim);
         let mut last = begun;
         let mut gap = Duration::ZERO;
-        // Until it has been served by the next leader for a while.
+        // Keep writing until the new leader has served the client for a while.
         while begun.elapsed() < Duration::from_millis(2_500) || gap.is_zero() {
-            if client.say(&format!("SET {key} x")) == "OK" {
+            if client.call(&format!("SET {key} x")) == "OK" {
                 gap = gap.max(last.elapsed());
                 last = Instant::now();
             }
-            assert!(begun.elapsed() < PATIENCE, "no write for {PATIENCE:?}");
+            assert!(begun.elapsed() < TIMEOUT, "no write for {TIMEOUT:?}");
         }
         gaps.push(gap);
         let _ = cluster.process(victim).wait();
@@ -225,7 +228,7 @@ fn gaps(rounds: usize, mut hurt: impl FnMut(&mut Cluster, u16)) -> Vec<Duration>
 }
 
 #[test]
-fn a_kill_of_a_leader_stops_writes_for_less_than_three_seconds() {
+fn leader_crash_interrupts_writes_for_less_than_three_seconds() {
     let rounds = if std::env::var_os("QUORATE_FAULT_SECONDS").is_some() { 20 } else { 5 };
     let gaps = gaps(rounds, |cluster, victim| cluster.process(victim).signal("KILL"));
     println!("gaps over {rounds} kills: median {:?}, {gaps:?}", gaps[rounds / 2]);
@@ -233,22 +236,23 @@ fn a_kill_of_a_leader_stops_writes_for_less_than_three_seconds() {
 }
 
 #[test]
-fn a_stop_of_a_leader_stops_writes_for_a_moment() {
+fn leader_shutdown_interrupts_writes_only_briefly() {
     let rounds = if std::env::var_os("QUORATE_FAULT_SECONDS").is_some() { 20 } else { 3 };
     let gaps = gaps(rounds, |cluster, victim| cluster.process(victim).signal("TERM"));
     println!("gaps over {rounds} stops: median {:?}, {gaps:?}", gaps[rounds / 2]);
-    // Sooner than any election: it was handed over.
+    // The gap is shorter than any election, which shows that leadership was transferred.
     assert!(gaps[rounds / 2] < Duration::from_millis(500), "{gaps:?}");
     assert!(gaps[rounds - 1] < Duration::from_secs(3), "{gaps:?}");
 }
 
-/// How long a client at a healthy node is without an answer to its writes while the leader that they
-/// need is hurt, and then mended. Prints the figures: they depend on the machine.
+/// Measures how long writes through a healthy node fail after `inject` injects a fault at their
+/// leader. `repair` removes the fault after each round. The results are printed, because they depend
+/// on the machine.
 fn gaps_at_healthy_nodes(
     what: &str,
     start: impl Fn() -> Cluster,
-    mut hurt: impl FnMut(&mut Cluster, u16),
-    mut mend: impl FnMut(&mut Cluster, u16),
+    mut inject: impl FnMut(&mut Cluster, u16),
+    mut repair: impl FnMut(&mut Cluster, u16),
 ) {
     let rounds = if std::env::var_os("QUORATE_FAULT_SECONDS").is_some() { 20 } else { 1 };
     let mut cluster = start();
@@ -260,14 +264,14 @@ fn gaps_at_healthy_nodes(
         let healthy = if victim == last_node { 1 } else { last_node };
         let key = cluster.key_led_by(victim, &format!("gap{round}"));
         let mut client = cluster.connect(healthy);
-        eventually("the key is written", PATIENCE, || {
-            (client.say(&format!("SET {key} x")) == "OK").then_some(())
+        eventually("the key is written", TIMEOUT, || {
+            (client.call(&format!("SET {key} x")) == "OK").then_some(())
         });
         let begun = Instant::now();
-        hurt(&mut cluster, victim);
+        inject(&mut cluster, victim);
         let (mut last, mut gap) = (begun, Duration::ZERO);
         while begun.elapsed() < Duration::from_millis(2_500) || gap.is_zero() {
-            let reply = client.say(&format!("SET {key} x"));
+            let reply = client.call(&format!("SET {key} x"));
             match reply.split(' ').next() {
                 Some("OK") => {
                     gap = gap.max(last.elapsed());
@@ -277,10 +281,10 @@ fn gaps_at_healthy_nodes(
                 Some("-TRYAGAIN" | "-CLUSTERDOWN") => refused += 1,
                 _ => panic!("{what}: {reply}"),
             }
-            assert!(begun.elapsed() < PATIENCE, "{what}: no write for {PATIENCE:?}");
+            assert!(begun.elapsed() < TIMEOUT, "{what}: no write for {TIMEOUT:?}");
         }
         gaps.push(gap.max(last.elapsed()));
-        mend(&mut cluster, victim);
+        repair(&mut cluster, victim);
         cluster.start_all();
     }
     gaps.sort_unstable();
@@ -290,7 +294,7 @@ fn gaps_at_healthy_nodes(
         gaps[gaps.len() / 2],
         gaps[gaps.len() - 1]
     );
-    assert!(gaps[gaps.len() - 1] < PATIENCE / 2, "{what}: {gaps:?}");
+    assert!(gaps[gaps.len() - 1] < TIMEOUT / 2, "{what}: {gaps:?}");
 }
 
 #[test]
@@ -309,7 +313,7 @@ fn gaps_after_a_leader_is_isolated() {
 }
 
 #[test]
-fn gaps_after_a_leader_hears_nobody() {
+fn gaps_after_a_leaders_inbound_links_are_cut() {
     gaps_at_healthy_nodes(
         "one-way cut into the leader",
         Cluster::start_networked,
@@ -322,7 +326,7 @@ fn gaps_after_a_leader_hears_nobody() {
 }
 
 #[test]
-fn gaps_after_nobody_hears_a_leader() {
+fn gaps_after_a_leaders_outbound_links_are_cut() {
     gaps_at_healthy_nodes(
         "one-way cut out of the leader",
         Cluster::start_networked,
@@ -335,7 +339,7 @@ fn gaps_after_nobody_hears_a_leader() {
 }
 
 #[test]
-fn gaps_after_five_nodes_fall_in_halves() {
+fn gaps_after_five_nodes_split_two_to_three() {
     const FIVE_COPIES: &str = "{ mode: strong, replicas: 5, durability: sync }";
     gaps_at_healthy_nodes(
         "halves",
@@ -358,42 +362,42 @@ fn gaps_while_packets_are_lost() {
     gaps_at_healthy_nodes(
         "a tenth of all packets lost",
         Cluster::start_networked,
-        |cluster, _| cluster.network().lose(10),
-        |cluster, _| cluster.network().lose(0),
+        |cluster, _| cluster.network().set_packet_loss(10),
+        |cluster, _| cluster.network().set_packet_loss(0),
     );
 }
 
-/// Nothing is acknowledged to a node that does not wait for it any more: what it said `UNKNOWN` of is
-/// done by then, or never.
+/// Once a node replies `UNKNOWN`, the write has either taken effect or never will. A leader does
+/// not commit a request that its sender has abandoned.
 #[test]
-fn what_is_unknown_is_final_once_that_is_said() {
+fn write_does_not_take_effect_after_its_unknown_reply() {
     let mut cluster = Cluster::start();
     for round in 0..2 {
         let key = cluster.key_on(1 + round % 3, &format!("final{round}"));
         let mut client = cluster.connect(1);
-        eventually("the key is written", PATIENCE, || {
-            (client.say(&format!("SET {key} 0")) == "OK").then_some(())
+        eventually("the key is written", TIMEOUT, || {
+            (client.call(&format!("SET {key} 0")) == "OK").then_some(())
         });
-        let victim = eventually("somebody leads", PATIENCE, || cluster.leader_now(&key, 1));
+        let victim = eventually("somebody leads", TIMEOUT, || cluster.current_leader(&key, 1));
         let healthy = victim % 3 + 1;
         let mut clients: Vec<Client> = (0..8).map(|_| cluster.connect(healthy)).collect();
         cluster.pause(victim);
-        // These lie in the sockets of a process that does nothing.
+        // These requests wait in the sockets of the paused leader.
         let replies: Vec<String> = std::thread::scope(|scope| {
             let asked: Vec<_> = clients
                 .iter_mut()
-                .map(|client| scope.spawn(|| client.say(&format!("INCR {key}"))))
+                .map(|client| scope.spawn(|| client.call(&format!("INCR {key}"))))
                 .collect();
             asked.into_iter().map(|asked| asked.join().expect("a client")).collect()
         });
         let mut reader = cluster.connect(healthy);
-        let read = eventually("the key is read", PATIENCE, || {
-            reader.say(&format!("GET {key}")).trim_matches('"').parse::<usize>().ok()
+        let read = eventually("the key is read", TIMEOUT, || {
+            reader.call(&format!("GET {key}")).trim_matches('"').parse::<usize>().ok()
         });
         cluster.resume(victim);
         cluster.wait_ready(victim);
-        let later: usize = eventually("the key is read again", PATIENCE, || {
-            cluster.connect(victim).say(&format!("GET {key}")).trim_matches('"').parse().ok()
+        let later: usize = eventually("the key is read again", TIMEOUT, || {
+            cluster.connect(victim).call(&format!("GET {key}")).trim_matches('"').parse().ok()
         });
         assert_eq!(read, later, "executed after UNKNOWN was said: {replies:?}");
         let done = replies.iter().filter(|reply| reply.parse::<usize>().is_ok()).count();

@@ -1,67 +1,75 @@
-//! A node dies at each step of the commit protocol, of the log and of a snapshot.
+//! Tests that crash a node at each step of the commit protocol, of a log write and of a snapshot.
 //!
-//! The simulation strikes the cores at every step (`crates/sim/src/steps.rs`); here the
-//! whole process dies, with its mailboxes, sockets and files as they are at that moment. The node
-//! is told by `QUORATE_FAILPOINT` where (`src/actors/failpoint.rs` has the points), and transactions
-//! over three and five partitions go through all nodes until it gets there: it coordinates some, leads
-//! participants of others and the primaries of yet others. Then must hold:
-//! - what was acknowledged is there, what was refused is not, what is unknown is whole or not there;
-//! - all of its keys take writes again from the others, as soon as a lost Coordinator or leader
-//!   permits: no lock outlives that;
-//! - back again, it and the others come to rest, and every replica holds the same.
+//! The simulator crashes the cores at every step (`crates/sim/src/steps.rs`). Here the whole
+//! process dies, leaving its mailboxes, sockets and files in their current state.
+//! `QUORATE_FAILPOINT` selects one of the points in `src/actors/failpoint.rs`.
+//!
+//! Transactions across three and five partitions run through all nodes until the node reaches the
+//! failpoint. The node coordinates some of them, and leads a participant or the primary of others.
+//! After the crash, the test checks that:
+//!
+//! - Acknowledged transactions are present, rejected ones are absent, and unknown ones are all or
+//!   nothing.
+//! - The surviving nodes can write all keys again. No lock outlasts the recovery from a lost
+//!   Coordinator or leader.
+//! - After the node restarts, the cluster becomes idle and all replicas have the same data.
 
 use crate::harness::{
-    Client, Cluster, PATIENCE, Protocol, StopAtEnd, eventually, partition_of, show,
+    Client, Cluster, Protocol, StopOnDrop, TIMEOUT, eventually, partition_of, show,
 };
-use crate::load::EXCUSES;
+use crate::load::TOLERATED_ERRORS;
 use quorate::actors::failpoint::Point;
 use redis::{RedisResult, Value};
 use std::os::unix::process::ExitStatusExt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// The node that dies.
-const STRUCK: u16 = 2;
+/// The node that crashes.
+const VICTIM: u16 = 2;
 
-/// How long a dead node may be in the way of others: until its silence is noticed and others are
-/// elected or its intents have asked (three seconds, at most), with as much again for a busy
-/// machine.
-const IN_THE_WAY_MAX: Duration = Duration::from_secs(8);
+/// The longest time for which a crashed node may block keys.
+///
+/// Detecting the failure and then electing leaders or querying the status of its intents takes at
+/// most three seconds. The rest is margin for a busy machine.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The nodes that lead the keys of a transaction. A Coordinator prefers a primary of its own node,
-/// else takes the lowest: so some have theirs on node 2 though another node coordinates, and some
-/// that node 2 coordinates have theirs elsewhere. Five are too many for direct votes.
-const HOMES: [&[u16]; 5] = [&[1, 2, 3], &[2, 2, 3], &[1, 2, 2], &[1, 3, 3], &[1, 2, 2, 3, 3]];
+/// The leader of each key, for each shape of transaction.
+///
+/// A Coordinator prefers a primary partition on its own node, and otherwise picks the lowest
+/// partition. Some transactions therefore have their primary on node 2 and their Coordinator
+/// elsewhere, and others the reverse. Five participants are too many for direct votes.
+const KEY_LEADERS: [&[u16]; 5] = [&[1, 2, 3], &[2, 2, 3], &[1, 2, 2], &[1, 3, 3], &[1, 2, 2, 3, 3]];
 
-/// Keys that are written together.
-struct Family {
-    /// All set to the number of the transaction.
+/// A group of keys that are written in the same transactions.
+struct KeyGroup {
+    /// The keys that `MSET` sets to the transaction's number.
     set: Vec<String>,
-    /// The number is appended to each.
+    /// The keys to which `EXEC` appends the transaction's number.
     appended: Vec<String>,
-    /// Its EXECs might have long replies, so they end by a decision at the primary.
-    is_lengthy: bool,
-    tale: Tale,
+    /// Whether each `EXEC` could have a large reply, which forces the transaction to commit by a
+    /// decision at the primary.
+    has_large_reply: bool,
+    tale: WriteHistory,
 }
 
-/// What became of a family's transactions, by number.
+/// The outcomes of a key group's transactions, by transaction number.
 #[derive(Debug, Default)]
-struct Tale {
+struct WriteHistory {
     next: u64,
     done: Vec<u64>,
     unknown: Vec<u64>,
 }
 
-enum Fate {
+enum AttemptResult {
     Done,
     Refused,
     Unknown,
-    /// Unknown, and the connection is gone.
+    /// The connection broke, so the outcome is unknown.
     Broken,
 }
 
-impl Family {
-    fn new(writer: u16, homes: &[u16], is_lengthy: bool) -> Family {
+impl KeyGroup {
+    fn new(writer: u16, homes: &[u16], has_large_reply: bool) -> KeyGroup {
         let keys = |what: &str| {
             let mut keys: Vec<String> = Vec::new();
             for &home in homes {
@@ -76,36 +84,46 @@ impl Family {
             }
             keys
         };
-        Family { set: keys("set"), appended: keys("appended"), is_lengthy, tale: Tale::default() }
+        KeyGroup {
+            set: keys("set"),
+            appended: keys("appended"),
+            has_large_reply,
+            tale: WriteHistory::default(),
+        }
     }
 
-    /// The next transaction: by turns an MSET and an EXEC.
-    fn write(&mut self, client: &mut Client) -> Fate {
+    /// Runs the next transaction, alternating between `MSET` and `EXEC`, and records its outcome.
+    fn write(&mut self, client: &mut Client) -> AttemptResult {
         let number = self.tale.next;
         self.tale.next += 1;
         let reply = match number % 2 {
             0 => client.mset_all(&self.set, &number.to_string()),
-            _ => append(client, &self.appended, number, self.is_lengthy),
+            _ => append(client, &self.appended, number, self.has_large_reply),
         };
         let fate = match &reply {
-            Ok(()) => Fate::Done,
-            Err(error) if error.code().is_none() => Fate::Broken,
-            Err(error) if error.code() == Some("UNKNOWN") => Fate::Unknown,
+            Ok(()) => AttemptResult::Done,
+            Err(error) if error.code().is_none() => AttemptResult::Broken,
+            Err(error) if error.code() == Some("UNKNOWN") => AttemptResult::Unknown,
             Err(error) => {
                 let code = error.code().unwrap_or_default();
-                assert!(EXCUSES.contains(&code) || code == "EXECABORT", "{}", show_unit(&reply));
-                Fate::Refused
+                assert!(
+                    TOLERATED_ERRORS.contains(&code) || code == "EXECABORT",
+                    "{}",
+                    show_unit(&reply)
+                );
+                AttemptResult::Refused
             }
         };
         match fate {
-            Fate::Done => self.tale.done.push(number),
-            Fate::Unknown | Fate::Broken => self.tale.unknown.push(number),
-            Fate::Refused => {}
+            AttemptResult::Done => self.tale.done.push(number),
+            AttemptResult::Unknown | AttemptResult::Broken => self.tale.unknown.push(number),
+            AttemptResult::Refused => {}
         }
         fate
     }
 
-    /// What the keys hold, against what was said of their transactions.
+    /// Asserts that the keys' values are consistent with the recorded outcomes. Returns an error if
+    /// a read fails.
     fn check(&self, client: &mut Client) -> RedisResult<()> {
         let tale = &self.tale;
         let set = client.mget(&self.set)?;
@@ -133,11 +151,17 @@ impl Family {
     }
 }
 
-/// MULTI, an APPEND for each key, EXEC.
-fn append(client: &mut Client, keys: &[String], number: u64, is_lengthy: bool) -> RedisResult<()> {
+/// Appends `number` to each key in one `MULTI`/`EXEC` transaction.
+fn append(
+    client: &mut Client,
+    keys: &[String],
+    number: u64,
+    has_large_reply: bool,
+) -> RedisResult<()> {
     let mut appends: Vec<_> = keys.iter().map(|key| format!("APPEND {key} {number},")).collect();
-    if is_lengthy {
-        // A leader reckons that each read may answer with all that the share writes.
+    if has_large_reply {
+        // The leader estimates that each read could return all the data that its part of the
+        // transaction writes.
         appends.push(format!("SETNX {{{}}}long {}", keys[0], "x".repeat(1 << 17)));
         appends.extend((0..400).map(|_| format!("GET {{{}}}none", keys[0])));
     }
@@ -158,8 +182,14 @@ fn show_unit(reply: &RedisResult<()>) -> String {
     show(&reply.clone().map(|()| Value::Okay))
 }
 
-/// Writes through a node until told to stop; its connections may break if it is to die.
-fn write(port: u16, mortal: bool, families: &mut [Family], stop: &AtomicBool, done: &AtomicU64) {
+/// Writes through one node until `stop` is set. Connections may break only if `is_victim` is true.
+fn write(
+    port: u16,
+    is_victim: bool,
+    families: &mut [KeyGroup],
+    stop: &AtomicBool,
+    done: &AtomicU64,
+) {
     let mut client = None;
     for family in (0..families.len()).cycle() {
         if stop.load(Ordering::Relaxed) {
@@ -169,24 +199,25 @@ fn write(port: u16, mortal: bool, families: &mut [Family], stop: &AtomicBool, do
             client = Client::connect(port, Protocol::Resp2).ok();
         }
         let Some(connected) = &mut client else {
-            assert!(mortal, "a node that was not to die is gone");
+            assert!(is_victim, "a node that was not to die is gone");
             std::thread::sleep(Duration::from_millis(10));
             continue;
         };
         match families[family].write(connected) {
-            Fate::Done => drop(done.fetch_add(1, Ordering::Relaxed)),
-            Fate::Refused | Fate::Unknown => {}
-            Fate::Broken => {
-                assert!(mortal, "a node that was not to die has closed a connection");
+            AttemptResult::Done => drop(done.fetch_add(1, Ordering::Relaxed)),
+            AttemptResult::Refused | AttemptResult::Unknown => {}
+            AttemptResult::Broken => {
+                assert!(is_victim, "a node that was not to die has closed a connection");
                 client = None;
             }
         }
     }
 }
 
-/// Has nodes die at points, with the transactions of these homes under way, and checks.
+/// Crashes each node in `armed` at its failpoint while transactions of the shapes in `homes` run,
+/// and then checks the recovery.
 #[track_caller]
-fn strike(armed: &[(u16, &str)], homes: &[&[u16]], snapshots: bool) {
+fn crash_and_check(armed: &[(u16, &str)], homes: &[&[u16]], snapshots: bool) {
     let mut cluster = Cluster::new(3);
     for (node, point) in armed {
         cluster.arm(*node, point);
@@ -194,29 +225,29 @@ fn strike(armed: &[(u16, &str)], homes: &[&[u16]], snapshots: bool) {
     cluster.start_all();
     let dies = |node: u16| armed.iter().any(|(dead, _)| *dead == node);
     let decides = armed.iter().any(|(_, point)| point.starts_with("decide"));
-    let mut families: Vec<Vec<Family>> = cluster
+    let mut families: Vec<Vec<KeyGroup>> = cluster
         .ids()
-        .map(|writer| homes.iter().map(|homes| Family::new(writer, homes, decides)).collect())
+        .map(|writer| homes.iter().map(|homes| KeyGroup::new(writer, homes, decides)).collect())
         .collect();
 
     let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
     let mut died = std::thread::scope(|scope| {
-        let at_end = StopAtEnd(&stop);
+        let at_end = StopOnDrop(&stop);
         let mut writers = Vec::new();
         for (node, families) in cluster.ids().zip(&mut families) {
-            let (port, mortal) = (cluster.ports(node).client, dies(node));
+            let (port, is_victim) = (cluster.ports(node).client, dies(node));
             let (stop, done) = (&stop, &done);
-            writers.push(scope.spawn(move || write(port, mortal, families, stop, done)));
+            writers.push(scope.spawn(move || write(port, is_victim, families, stop, done)));
         }
         if snapshots {
             let enough = || (done.load(Ordering::Relaxed) >= 50).then_some(());
-            eventually("transactions are done", PATIENCE, enough);
-            // It may be dead before it answers.
-            let _ = cluster.connect(STRUCK).ask(&["CLUSTER", "SNAPSHOT"]);
+            eventually("transactions are done", TIMEOUT, enough);
+            // The node may crash before it replies.
+            let _ = cluster.connect(VICTIM).query(&["CLUSTER", "SNAPSHOT"]);
         }
         for (node, point) in armed {
             let what = format!("node {node} gets to {point}");
-            let status = eventually(&what, PATIENCE, || cluster.process(*node).ended());
+            let status = eventually(&what, TIMEOUT, || cluster.process(*node).exit_status());
             assert_eq!(status.signal(), Some(9), "node {node} at {point}: {status}");
         }
         let died = Instant::now();
@@ -227,32 +258,32 @@ fn strike(armed: &[(u16, &str)], homes: &[&[u16]], snapshots: bool) {
     for (node, _) in armed {
         cluster.kill(*node);
     }
-    // A majority has to be there.
-    for (node, _) in armed.iter().filter(|(node, _)| *node != STRUCK) {
+    // Restart the other crashed nodes, so that a majority is available.
+    for (node, _) in armed.iter().filter(|(node, _)| *node != VICTIM) {
         cluster.spawn(*node);
         cluster.wait_ready(*node);
         died = Instant::now();
     }
 
-    // What the dead node had locked is read and written by the others.
-    for node in cluster.ids().filter(|node| *node != STRUCK) {
+    // The surviving nodes can read and write the keys that the crashed node had locked.
+    for node in cluster.ids().filter(|node| *node != VICTIM) {
         let mut client = cluster.connect(node);
         for family in families.iter_mut().flatten() {
-            let left = || IN_THE_WAY_MAX.saturating_sub(died.elapsed());
+            let left = || RECOVERY_TIMEOUT.saturating_sub(died.elapsed());
             eventually("its keys are read", left(), || family.check(&mut client).ok());
             for _ in 0..2 {
                 eventually("its keys are written", left(), || {
-                    matches!(family.write(&mut client), Fate::Done).then_some(())
+                    matches!(family.write(&mut client), AttemptResult::Done).then_some(())
                 });
             }
         }
     }
     let free = died.elapsed();
 
-    cluster.spawn(STRUCK);
-    cluster.wait_ready(STRUCK);
-    cluster.wait_led(STRUCK);
-    cluster.wait_at_rest();
+    cluster.spawn(VICTIM);
+    cluster.wait_ready(VICTIM);
+    cluster.wait_for_leaders(VICTIM);
+    cluster.wait_idle();
     check_replicas(&cluster, &families);
     let tales = || families.iter().flatten().map(|family| &family.tale);
     let done: usize = tales().map(|tale| tale.done.len()).sum();
@@ -260,9 +291,10 @@ fn strike(armed: &[(u16, &str)], homes: &[&[u16]], snapshots: bool) {
     println!("{armed:?}: {done} done, {unknown} unknown, all free after {free:?}");
 }
 
-/// Everything is the same whoever leads; every replica has applied the same.
-fn check_replicas(cluster: &Cluster, families: &[Vec<Family>]) {
-    eventually("all replicas have applied the same", PATIENCE, || {
+/// Checks that all replicas have applied the same entries, and that the data is correct with each
+/// node as leader.
+fn check_replicas(cluster: &Cluster, families: &[Vec<KeyGroup>]) {
+    eventually("all replicas have applied the same", TIMEOUT, || {
         let mut nodes = cluster.ids().map(|node| applied(cluster, node));
         let first = nodes.next()??;
         nodes.all(|other| other.as_ref() == Some(&first)).then_some(())
@@ -277,20 +309,20 @@ fn check_replicas(cluster: &Cluster, families: &[Vec<Family>]) {
             let mut client = cluster.connect(node);
             for partition in &partitions {
                 let order = format!("CLUSTER TRANSFER {partition} {leader}");
-                assert!(!client.say(&order).starts_with('-'), "{order}");
+                assert!(!client.call(&order).starts_with('-'), "{order}");
             }
         }
-        eventually(&format!("node {leader} leads"), PATIENCE, || {
-            keys().all(|key| cluster.leader_now(key, leader) == Some(leader)).then_some(())
+        eventually(&format!("node {leader} leads"), TIMEOUT, || {
+            keys().all(|key| cluster.current_leader(key, leader) == Some(leader)).then_some(())
         });
         let mut client = cluster.connect(leader);
         for family in families.iter().flatten() {
-            eventually("an answer", PATIENCE, || family.check(&mut client).ok());
+            eventually("an answer", TIMEOUT, || family.check(&mut client).ok());
         }
     }
 }
 
-/// Each partition of a node: the last entry applied, and how many items it has.
+/// Returns the partition ID, last applied index and item count of each replica on a node.
 fn applied(cluster: &Cluster, node: u16) -> Option<Vec<[u64; 3]>> {
     let status = cluster.status(node)?;
     let replicas = status["replicas"].as_array()?;
@@ -302,56 +334,58 @@ fn applied(cluster: &Cluster, node: u16) -> Option<Vec<[u64; 3]>> {
     Some(rows)
 }
 
-/// A test for each point.
+/// Defines one test for each failpoint.
 macro_rules! at {
     ($($test:ident: $point:literal,)*) => {
-        const STRUCK_AT: &[&str] = &[$($point,)*];
+        const CRASH_POINTS: &[&str] = &[$($point,)*];
 
         $(#[test]
         fn $test() {
-            strike(&[(STRUCK, $point)], &HOMES, $point.starts_with("snapshot"));
+            crash_and_check(&[(VICTIM, $point)], &KEY_LEADERS, $point.starts_with("snapshot"));
         })*
     };
 }
 
 at! {
-    before_prepares_leave: "prepare.begun:9",
-    after_a_prepare_has_left: "prepare.sent:9",
+    before_prepares_are_sent: "prepare.begun:9",
+    after_a_prepare_is_sent: "prepare.sent:9",
     before_an_intent_is_logged: "prepare.heard:9",
     after_an_intent_is_logged: "prepare.logged:9",
-    after_a_vote_has_left: "vote.sent:9",
+    after_a_vote_is_sent: "vote.sent:9",
     before_a_vote_is_counted: "vote.heard:9",
-    before_the_other_leaders_are_told: "exchange.begun:9",
-    after_another_leader_was_told: "exchange.sent:9",
+    before_a_direct_vote_is_sent: "exchange.begun:9",
+    after_a_direct_vote_is_sent: "exchange.sent:9",
     before_a_leader_counts_a_vote: "exchange.heard:9",
     after_all_votes: "commit.known:9",
     after_the_client_is_answered: "commit.answered:9",
-    before_a_primary_is_asked: "decide.begun:9",
-    after_a_primary_was_asked: "decide.sent:9",
+    before_a_decision_is_requested: "decide.begun:9",
+    after_a_decision_is_requested: "decide.sent:9",
     before_a_decision_is_logged: "decide.heard:9",
     after_a_decision_is_logged: "decide.logged:9",
-    after_a_decision_was_told: "decided.sent:9",
+    after_a_decision_is_sent: "decided.sent:9",
     before_a_decision_is_passed_on: "decided.heard:9",
-    after_a_participant_was_told: "outcome.sent:9",
+    after_an_outcome_is_sent: "outcome.sent:9",
     before_an_outcome_is_logged: "outcome.heard:9",
     after_an_outcome_is_applied: "outcome.applied:9",
     after_an_outcome_was_confirmed: "applied.sent:9",
     before_a_confirmation_is_logged: "applied.heard:9",
     between_write_and_sync: "log.written:200",
     after_a_sync: "log.synced:200",
-    before_a_snapshot_has_its_name: "snapshot.written:2",
-    before_the_log_behind_a_snapshot_goes: "snapshot.named:2",
+    before_a_snapshot_is_renamed: "snapshot.written:2",
+    before_the_log_is_compacted: "snapshot.named:2",
 }
 
-/// A test for each step that is taken in the place of a Coordinator. That one dies first, on node 1,
-/// with a commit that it alone knows of. Node 2 leads the primary and another voter.
+/// Defines one test for each step of the recovery from a Coordinator failure.
+///
+/// The Coordinator, on node 1, crashes first, when only it knows that the transaction has
+/// committed. Node 2 leads the primary and one other voter.
 macro_rules! in_recovery {
     ($($test:ident: $point:literal,)*) => {
         const RECOVERY: &[&str] = &[$($point,)*];
 
         $(#[test]
         fn $test() {
-            strike(&[(1, "commit.known:9"), (STRUCK, $point)], &[&[2, 2, 3, 3, 3]], false);
+            crash_and_check(&[(1, "commit.known:9"), (VICTIM, $point)], &[&[2, 2, 3, 3, 3]], false);
         })*
     };
 }
@@ -361,37 +395,46 @@ in_recovery! {
     after_the_primary_has_polled: "poll.sent",
     before_a_voter_is_polled: "poll.heard",
     before_a_poll_is_answered: "poll.logged",
-    before_the_primary_tells_in_place_of_a_dead_coordinator: "outcome.begun",
+    before_the_primary_sends_the_outcome_for_a_dead_coordinator: "outcome.begun",
 }
 
-/// The client is answered. Then the Coordinator and the leaders of two participants are gone.
+/// The client receives its reply, and then the Coordinator and the leaders of two participants
+/// crash.
 #[test]
 fn with_two_of_three_leaders_gone() {
-    strike(&[(1, "commit.answered:9"), (STRUCK, "poll.heard")], &[&[1, 2, 3, 3, 3]], false);
+    crash_and_check(
+        &[(1, "commit.answered:9"), (VICTIM, "poll.heard")],
+        &[&[1, 2, 3, 3, 3]],
+        false,
+    );
 }
 
-/// One leader dies before its vote has left, and another before it has counted one.
+/// One leader crashes before it sends its vote, and another before it counts a received vote.
 #[test]
 fn with_two_of_three_leaders_gone_amid_direct_votes() {
-    strike(&[(1, "exchange.begun:9"), (STRUCK, "exchange.heard:18")], &[&[1, 2, 3]], false);
+    crash_and_check(
+        &[(1, "exchange.begun:9"), (VICTIM, "exchange.heard:18")],
+        &[&[1, 2, 3]],
+        false,
+    );
 }
 
-/// Steps of the first formation.
+/// The failpoints in the initial cluster formation.
 const FORMATION: [&str; 4] = ["ready.marked", "ready.sent", "form.begun", "form.marked"];
 
-/// A node dies at a step of the first formation, and the power of the others goes with it.
+/// One node crashes at each step of the initial formation, and the other nodes are killed with it.
 #[test]
 fn at_every_step_of_the_formation() {
     for point in FORMATION {
         let mut cluster = Cluster::new(3);
-        cluster.arm(STRUCK, point);
+        cluster.arm(VICTIM, point);
         cluster.ids().for_each(|id| cluster.spawn(id));
-        let what = format!("node {STRUCK} gets to {point}");
-        eventually(&what, PATIENCE, || cluster.process(STRUCK).ended());
+        let what = format!("node {VICTIM} gets to {point}");
+        eventually(&what, TIMEOUT, || cluster.process(VICTIM).exit_status());
         cluster.ids().for_each(|id| cluster.kill(id));
         cluster.start_all();
         for id in cluster.ids() {
-            assert_eq!(cluster.connect(id).say("MSET a 1 b 2 c 3"), "OK", "{point}");
+            assert_eq!(cluster.connect(id).call("MSET a 1 b 2 c 3"), "OK", "{point}");
             let log = cluster.log(id);
             assert!(!log.contains("rejoining"), "{point}, node {id}: {log}");
         }
@@ -402,7 +445,7 @@ fn at_every_step_of_the_formation() {
 fn every_point_has_a_test() {
     let name = |point: &&'static str| point.split(':').next().unwrap_or_default();
     let mut tested: Vec<&str> =
-        STRUCK_AT.iter().chain(RECOVERY).chain(&FORMATION).map(name).collect();
+        CRASH_POINTS.iter().chain(RECOVERY).chain(&FORMATION).map(name).collect();
     let mut all: Vec<&str> = Point::ALL.iter().map(|point| point.name()).collect();
     tested.sort_unstable();
     all.sort_unstable();
@@ -410,14 +453,14 @@ fn every_point_has_a_test() {
 }
 
 #[test]
-fn what_is_no_point_is_refused() {
+fn invalid_failpoint_is_rejected() {
     for text in ["nowhere", "log.synced:", "log.synced:0", "log.synced:1:2", ""] {
         let mut cluster = Cluster::new(3);
-        cluster.arm(STRUCK, text);
-        cluster.spawn(STRUCK);
-        let status = cluster.process(STRUCK).wait();
+        cluster.arm(VICTIM, text);
+        cluster.spawn(VICTIM);
+        let status = cluster.process(VICTIM).wait();
         assert_eq!(status.code(), Some(2), "{text}: {status}");
-        let log = cluster.log(STRUCK);
+        let log = cluster.log(VICTIM);
         assert!(log.contains(&format!("there is no failpoint '{text}'")), "{log}");
         assert!(log.contains("prepare.logged"), "it says what there is: {log}");
     }

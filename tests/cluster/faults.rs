@@ -1,92 +1,94 @@
-//! A node stops, hangs or dies in the middle of a load.
+//! Tests that pause, isolate or kill a node under load.
 //!
-//! Whatever happens to a minority, nobody sees half an MSET, no key stays locked, and with copies
-//! nothing that was acknowledged is missing. Without copies a dead node takes its keys along; the
-//! others serve theirs.
+//! If a minority of nodes fails, no reader sees a partial `MSET` and no key stays locked. With
+//! replication, no acknowledged write is lost. Without replication, a dead node's keys are lost,
+//! and the other nodes keep serving their own.
 
 use crate::harness::{
-    Client, Cluster, PATIENCE, StopAtEnd, dial, eventually, expect, partition_of,
+    Client, Cluster, StopOnDrop, TIMEOUT, dial, eventually, expect, partition_of,
 };
-use crate::load::{EXCUSES, Load, Progress};
+use crate::load::{Load, Progress, TOLERATED_ERRORS};
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// Every key takes a write again, asked of every node. Refusals are retried until the deadline.
-pub fn all_writable(cluster: &Cluster, nodes: &[u16], keys: &[String]) {
+/// Asserts that every key can be written through each of `nodes`. Rejected writes are retried until
+/// the timeout.
+pub fn assert_all_writable(cluster: &Cluster, nodes: &[u16], keys: &[String]) {
     for node in nodes {
         let mut client = cluster.connect(*node);
         for key in keys {
-            eventually(&format!("{key} is writable at node {node}"), PATIENCE, || {
+            eventually(&format!("{key} is writable at node {node}"), TIMEOUT, || {
                 written(&mut client, key).then_some(())
             });
         }
     }
 }
 
-/// Whether a SET was answered with OK; it may only be refused as a fault excuses.
+/// Sends a `SET` and returns whether it succeeded. Panics on any error that a node failure does not
+/// explain.
 fn written(client: &mut Client, key: &str) -> bool {
-    let reply = client.say(&format!("SET {key} x"));
+    let reply = client.call(&format!("SET {key} x"));
     let code = reply.trim_start_matches('-').split(' ').next().unwrap_or_default();
-    assert!(reply == "OK" || EXCUSES.contains(&code), "SET {key}: {reply}");
+    assert!(reply == "OK" || TOLERATED_ERRORS.contains(&code), "SET {key}: {reply}");
     reply == "OK"
 }
 
-/// Waits for so many more writes and checks of a load.
-pub fn more(progress: &Progress, writes: u64, checks: u64) {
+/// Waits until the workload has completed `writes` more writes and `checks` more checks.
+pub fn wait_for_progress(progress: &Progress, writes: u64, checks: u64) {
     let before = progress.count();
-    eventually("the load goes on", PATIENCE, || {
+    eventually("the load goes on", TIMEOUT, || {
         let now = progress.count();
         (now.0 >= before.0 + writes && now.1 >= before.1 + checks).then_some(())
     });
 }
 
-/// Nodes that do not say how long an election takes give it so long.
+/// The default election timeout, which these clusters use.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(600);
 
 #[test]
-fn a_paused_node_mixes_nothing_and_stops_nobody_else() {
+fn paused_node_breaks_no_atomicity_and_blocks_no_other_keys() {
     const PAUSE: Duration = Duration::from_secs(3);
     const SERVED: usize = 100;
     let mut cluster = Cluster::start();
     let keys = cluster.keys_everywhere("paused", 2);
     let elsewhere = [cluster.key_on(1, "elsewhere"), cluster.key_on(2, "elsewhere")];
     let progress = Progress::default();
-    let load = Load { progress: &progress, written: &keys, read: &keys, mortal: None };
+    let load = Load { progress: &progress, written: &keys, read: &keys, victim: None };
     std::thread::scope(|scope| {
         let load = load.start(scope, &cluster);
-        more(&progress, 50, 50);
+        wait_for_progress(&progress, 50, 50);
 
         let mut clients = [cluster.connect(1), cluster.connect(2)];
         cluster.pause(3);
         let paused = Instant::now();
-        // On a busy machine a partition may change its leader meanwhile, and refuse some.
+        // On a busy machine, a partition may change its leader meanwhile and reject some writes.
         let mut served = 0;
         while paused.elapsed() < PAUSE || served < SERVED {
-            assert!(paused.elapsed() < PATIENCE, "{served} commands served elsewhere");
+            assert!(paused.elapsed() < TIMEOUT, "{served} commands served elsewhere");
             for client in &mut clients {
                 served += elsewhere.iter().filter(|key| written(client, key)).count();
             }
         }
         cluster.resume(3);
 
-        more(&progress, 50, 50);
-        load.settle();
+        wait_for_progress(&progress, 50, 50);
+        load.finish();
     });
-    all_writable(&cluster, &[1, 2, 3], &keys);
+    assert_all_writable(&cluster, &[1, 2, 3], &keys);
 }
 
-/// A command that keeps every copy of its partition busy for several election timeouts costs others time
-/// and nothing else, as in Redis: no leader changes, no write is in doubt.
+/// A command keeps every replica of its partition busy for several election timeouts. As in Redis,
+/// it only delays other clients: no leader changes, and no write has an unknown outcome.
 #[test]
-fn a_long_command_is_waited_for() {
+fn long_command_delays_writes_without_a_leader_change() {
     const MEMBERS: usize = 20_000;
     let cluster = Cluster::start();
     let keys = cluster.keys_everywhere("beside", 2);
     let mut client = cluster.connect(1);
     let members: Vec<String> = (0..MEMBERS).map(|n| format!("{n} member:{n}")).collect();
     members.chunks(5_000).for_each(|some| {
-        client.say(&format!("ZADD {{Z}} {}", some.join(" ")));
+        client.call(&format!("ZADD {{Z}} {}", some.join(" ")));
     });
     let terms = || {
         let status = cluster.status(1).expect("a status");
@@ -96,7 +98,7 @@ fn a_long_command_is_waited_for() {
     let before = terms();
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let _stop = StopAtEnd(&is_over);
+        let _stop = StopOnDrop(&is_over);
         let writers: Vec<_> = [1, 2, 3]
             .map(|node| {
                 let (cluster, keys, is_over) = (&cluster, &keys, &is_over);
@@ -106,7 +108,7 @@ fn a_long_command_is_waited_for() {
                     while !is_over.load(Ordering::Relaxed) {
                         for key in keys {
                             let begun = Instant::now();
-                            assert_eq!(client.say(&format!("SET {key} {node}")), "OK");
+                            assert_eq!(client.call(&format!("SET {key} {node}")), "OK");
                             longest = longest.max(begun.elapsed());
                         }
                     }
@@ -117,11 +119,11 @@ fn a_long_command_is_waited_for() {
         // Double the input until the command outlasts several election timeouts on this machine.
         let mut copies = 1;
         let took = loop {
-            (copies / 2..copies).for_each(|n| drop(client.say(&format!("COPY {{Z}} {{Z}}{n}"))));
+            (copies / 2..copies).for_each(|n| drop(client.call(&format!("COPY {{Z}} {{Z}}{n}"))));
             let sources: String = (0..copies).map(|n| format!(" {{Z}}{n}").repeat(12)).collect();
             let begun = Instant::now();
             let united = format!("ZUNIONSTORE {{Z}}d {}{sources}", 12 * copies);
-            assert_eq!(client.say(&united), MEMBERS.to_string());
+            assert_eq!(client.call(&united), MEMBERS.to_string());
             if begun.elapsed() > 4 * ELECTION_TIMEOUT {
                 break begun.elapsed();
             }
@@ -134,10 +136,10 @@ fn a_long_command_is_waited_for() {
     assert_eq!(terms(), before, "a leader has changed");
 }
 
-/// Nodes 2 and 3 do not reach each other any more, node 1 reaches both. What the two had under way
-/// between them is settled by way of node 1, and no key stays locked while the cut lasts.
+/// The link between nodes 2 and 3 is cut, while node 1 can reach both. Their in-flight transactions
+/// are resolved through node 1, so no key stays locked during the cut.
 #[test]
-fn a_link_lost_between_two_nodes_locks_nothing_for_a_third() {
+fn broken_link_leaves_no_keys_locked_for_a_third_node() {
     const WRITERS: usize = 8;
     let cluster = Cluster::start_networked();
     for (round, both_ways) in [false, true].into_iter().enumerate() {
@@ -146,7 +148,7 @@ fn a_link_lost_between_two_nodes_locks_nothing_for_a_third() {
             .collect();
         let (stop, written) = (AtomicBool::new(false), AtomicUsize::new(0));
         std::thread::scope(|scope| {
-            let _stop = StopAtEnd(&stop);
+            let _stop = StopOnDrop(&stop);
             for (n, pair) in pairs.iter().enumerate() {
                 let mut client = cluster.connect(2 + (n % 2) as u16);
                 let (stop, written) = (&stop, &written);
@@ -158,26 +160,27 @@ fn a_link_lost_between_two_nodes_locks_nothing_for_a_third() {
                     }
                 });
             }
-            eventually("the writers write", PATIENCE, || {
+            eventually("the writers write", TIMEOUT, || {
                 (written.load(Ordering::Relaxed) > 20 * WRITERS).then_some(())
             });
             cluster.network().cut(2, 3, true);
             cluster.network().cut(3, 2, both_ways);
             let mut third = cluster.connect(1);
             for pair in &pairs {
-                eventually(&format!("{pair:?} are written at node 1"), PATIENCE, || {
+                eventually(&format!("{pair:?} are written at node 1"), TIMEOUT, || {
                     third.mset_all(pair, "y").ok()
                 });
             }
         });
         cluster.network().heal();
         let all = pairs.concat();
-        eventually("everything is read at node 2", PATIENCE, || cluster.connect(2).mget(&all).ok());
+        eventually("everything is read at node 2", TIMEOUT, || cluster.connect(2).mget(&all).ok());
     }
-    cluster.wait_at_rest();
+    cluster.wait_idle();
 }
 
-/// Node 1 leads one participant. The other gets a leader that node 1 has no link to.
+/// Node 1 leads one participant. The other participant gets a new leader to which node 1 has no
+/// link.
 #[test]
 fn votes_reach_a_leader_that_was_elected_behind_a_cut() {
     for old_leader_dies in [false, true] {
@@ -193,21 +196,22 @@ fn votes_reach_a_leader_that_was_elected_behind_a_cut() {
             cluster.kill(3);
         } else {
             let transfer = format!("CLUSTER TRANSFER {} 4", partition_of(&pair[1]));
-            // A replica that is not told would give the partition back.
+            // Send the transfer to every replica, or one of them would move leadership back to the
+            // preferred node.
             for replica in [5, 4, 3] {
-                cluster.connect(replica).say(&transfer);
+                cluster.connect(replica).call(&transfer);
             }
         }
-        eventually("there is a new leader", PATIENCE, || {
-            cluster.leader_now(&pair[1], 2).filter(|node| *node > 3)
+        eventually("there is a new leader", TIMEOUT, || {
+            cluster.current_leader(&pair[1], 2).filter(|node| *node > 3)
         });
         let mut client = cluster.connect(2);
-        eventually("both keys are written", PATIENCE, || client.mset_all(&pair, "x").ok());
-        assert_eq!(client.say(&format!("GET {}", pair[1])), "\"x\"");
+        eventually("both keys are written", TIMEOUT, || client.mset_all(&pair, "x").ok());
+        assert_eq!(client.call(&format!("GET {}", pair[1])), "\"x\"");
     }
 }
 
-/// Keys of the dead node are led by others soon, with all that was acknowledged.
+/// Other nodes soon lead the dead node's partitions, and no acknowledged write is missing.
 #[test]
 fn a_killed_node_leaves_no_lock_and_nothing_is_missing() {
     let mut cluster = Cluster::start();
@@ -218,39 +222,39 @@ fn a_killed_node_leaves_no_lock_and_nothing_is_missing() {
     one.mset_all(&kept, "kept").unwrap();
 
     let progress = Progress::default();
-    let load = Load { progress: &progress, written: &keys, read: &keys, mortal: Some(3) };
+    let load = Load { progress: &progress, written: &keys, read: &keys, victim: Some(3) };
     std::thread::scope(|scope| {
         let load = load.start(scope, &cluster);
-        more(&progress, 50, 50);
+        wait_for_progress(&progress, 50, 50);
         for round in 0..2 {
             cluster.kill(3);
             for client in [&mut one, &mut two] {
-                let values = eventually("everything is read without node 3", PATIENCE, || {
+                let values = eventually("everything is read without node 3", TIMEOUT, || {
                     client.mget(&kept).ok()
                 });
                 assert!(values.iter().all(|v| v.as_deref() == Some("kept")), "{values:?}");
             }
-            all_writable(&cluster, &[1, 2], &kept);
-            eventually("MSET", PATIENCE, || one.mset_all(&kept, "kept").ok());
-            more(&progress, 50, 50);
+            assert_all_writable(&cluster, &[1, 2], &kept);
+            eventually("MSET", TIMEOUT, || one.mset_all(&kept, "kept").ok());
+            wait_for_progress(&progress, 50, 50);
             cluster.spawn(3);
             cluster.wait_ready(3);
-            more(&progress, 50, 50);
+            wait_for_progress(&progress, 50, 50);
             println!("round {round}: {:?} writes and checks", progress.count());
         }
-        load.settle();
+        load.finish();
     });
-    all_writable(&cluster, &[1, 2, 3], &keys);
+    assert_all_writable(&cluster, &[1, 2, 3], &keys);
     for node in cluster.ids() {
         cluster.connect(node).mset_all(&keys, &format!("again {node}")).unwrap();
         let values = cluster.connect(node % 3 + 1).mget(&keys).unwrap();
         assert!(values.iter().all(|value| value.as_ref() == Some(&format!("again {node}"))));
     }
-    cluster.wait_at_rest();
+    cluster.wait_idle();
 }
 
 #[test]
-fn a_killed_node_without_copies_leaves_no_lock_and_comes_back_empty() {
+fn killed_unreplicated_node_leaves_no_lock_and_restarts_empty() {
     let mut cluster = Cluster::start_in_memory();
     let keys = cluster.keys_everywhere("killed", 2);
     let survivors: Vec<String> =
@@ -259,33 +263,33 @@ fn a_killed_node_without_copies_leaves_no_lock_and_comes_back_empty() {
     let kept = [cluster.key_on(1, "kept"), cluster.key_on(2, "kept")];
     let mut one = cluster.connect(1);
     let mut two = cluster.connect(2);
-    assert_eq!(one.say(&format!("SET {lost} x")), "OK");
+    assert_eq!(one.call(&format!("SET {lost} x")), "OK");
     one.mset_all(&kept, "kept").unwrap();
 
     let progress = Progress::default();
-    let load = Load { progress: &progress, written: &keys, read: &survivors, mortal: Some(3) };
+    let load = Load { progress: &progress, written: &keys, read: &survivors, victim: Some(3) };
     std::thread::scope(|scope| {
         let load = load.start(scope, &cluster);
-        more(&progress, 50, 50);
+        wait_for_progress(&progress, 50, 50);
 
         cluster.kill(3);
         for client in [&mut one, &mut two] {
-            eventually("the dead node's keys are refused", PATIENCE, || {
-                client.say(&format!("GET {lost}")).starts_with("-CLUSTERDOWN").then_some(())
+            eventually("the dead node's keys are refused", TIMEOUT, || {
+                client.call(&format!("GET {lost}")).starts_with("-CLUSTERDOWN").then_some(())
             });
-            let reply = client.say(&format!("SET {lost} y"));
+            let reply = client.call(&format!("SET {lost} y"));
             assert!(reply.starts_with("-CLUSTERDOWN"), "{reply}");
-            let reply = client.say(&format!("MSET {lost} y {} y", kept[0]));
+            let reply = client.call(&format!("MSET {lost} y {} y", kept[0]));
             assert!(reply.starts_with("-CLUSTERDOWN"), "{reply}");
-            // Nothing of the refused MSET is there.
+            // The rejected `MSET` had no effect.
             let values = client.mget(&kept).unwrap();
             assert!(values.iter().all(|value| value.as_deref() == Some("kept")), "{values:?}");
         }
-        // Nor does anybody wait for what the dead node had locked or prepared.
-        more(&progress, 0, 50);
-        load.settle();
+        // Readers are not blocked by the dead node's locks or prepared transactions.
+        wait_for_progress(&progress, 0, 50);
+        load.finish();
     });
-    all_writable(&cluster, &[1, 2], &survivors);
+    assert_all_writable(&cluster, &[1, 2], &survivors);
     one.mset_all(&survivors, "without 3").unwrap();
     let values = two.mget(&survivors).unwrap();
     assert!(values.iter().all(|value| value.as_deref() == Some("without 3")), "{values:?}");
@@ -296,13 +300,13 @@ fn a_killed_node_without_copies_leaves_no_lock_and_comes_back_empty() {
     let took = started.elapsed();
     assert!(took < Duration::from_secs(3), "admitted after {took:?}");
     for client in [&mut one, &mut two, &mut cluster.connect(3)] {
-        eventually("the new life of node 3 is reached", PATIENCE, || {
-            (client.say(&format!("GET {lost}")) == "nil").then_some(())
+        eventually("the new life of node 3 is reached", TIMEOUT, || {
+            (client.call(&format!("GET {lost}")) == "nil").then_some(())
         });
         let values = client.mget(&kept).unwrap();
         assert!(values.iter().all(|value| value.as_deref() == Some("kept")), "{values:?}");
     }
-    all_writable(&cluster, &[1, 2, 3], &keys);
+    assert_all_writable(&cluster, &[1, 2, 3], &keys);
     for node in cluster.ids() {
         cluster.connect(node).mset_all(&keys, &format!("again {node}")).unwrap();
         let values = cluster.connect(node % 3 + 1).mget(&keys).unwrap();
@@ -310,32 +314,32 @@ fn a_killed_node_without_copies_leaves_no_lock_and_comes_back_empty() {
     }
 }
 
-/// The load goes on while the node is away and after it is back.
+/// The workload makes progress while the node is down and after it restarts.
 #[test]
-fn a_load_outlives_a_restart() {
+fn workload_continues_across_restarts() {
     let mut cluster = Cluster::start();
     let keys = cluster.keys_everywhere("restart", 2);
     let progress = Progress::default();
-    let load = Load { progress: &progress, written: &keys, read: &keys, mortal: Some(2) };
+    let load = Load { progress: &progress, written: &keys, read: &keys, victim: Some(2) };
     std::thread::scope(|scope| {
         let load = load.start(scope, &cluster);
         for _ in 0..3 {
-            more(&progress, 30, 30);
+            wait_for_progress(&progress, 30, 30);
             cluster.kill(2);
-            more(&progress, 30, 30);
+            wait_for_progress(&progress, 30, 30);
             cluster.spawn(2);
             cluster.wait_ready(2);
         }
-        more(&progress, 30, 30);
-        load.settle();
+        wait_for_progress(&progress, 30, 30);
+        load.finish();
     });
-    all_writable(&cluster, &[1, 2, 3], &keys);
+    assert_all_writable(&cluster, &[1, 2, 3], &keys);
     cluster.connect(2).mset_all(&keys, "the end").unwrap();
     let values = cluster.connect(1).mget(&keys).unwrap();
     assert!(values.iter().all(|value| value.as_deref() == Some("the end")), "{values:?}");
 }
 
-/// The pause is shorter than any timeout: what was sent meanwhile is late, not refused.
+/// The pause is shorter than every timeout, so commands are delayed but not rejected.
 #[test]
 fn a_short_pause_is_only_a_delay() {
     let mut cluster = Cluster::start();
@@ -349,10 +353,10 @@ fn a_short_pause_is_only_a_delay() {
     }
 }
 
-/// What a frozen coordinator had locked at healthy leaders is free once the others suspect it: long
-/// before its links are given up.
+/// A paused coordinator's locks on healthy leaders are released as soon as the other nodes suspect
+/// it, long before its links time out.
 #[test]
-fn a_frozen_coordinator_keeps_no_keys_of_healthy_leaders() {
+fn locks_of_a_paused_coordinator_are_released_early() {
     const ROUNDS: usize = 4;
     const CLIENTS: usize = 8;
     let mut cluster = Cluster::start();
@@ -367,7 +371,7 @@ fn a_frozen_coordinator_keeps_no_keys_of_healthy_leaders() {
         let before = lost(&cluster);
         let (stop, done) = (AtomicBool::new(false), AtomicUsize::new(0));
         std::thread::scope(|scope| {
-            let at_end = StopAtEnd(&stop);
+            let at_end = StopOnDrop(&stop);
             for mut client in coordinators {
                 let (keys, stop, done) = (&keys, &stop, &done);
                 scope.spawn(move || {
@@ -376,11 +380,11 @@ fn a_frozen_coordinator_keeps_no_keys_of_healthy_leaders() {
                     }
                 });
             }
-            eventually("MSETs are under way", PATIENCE, || {
+            eventually("MSETs are under way", TIMEOUT, || {
                 (done.load(Ordering::Relaxed) > 20 * CLIENTS).then_some(())
             });
             cluster.pause(3);
-            all_writable(&cluster, &[1, 2], &keys);
+            assert_all_writable(&cluster, &[1, 2], &keys);
             sooner += usize::from(lost(&cluster) == before);
             drop(at_end);
             cluster.resume(3);

@@ -1,8 +1,8 @@
-//! How nodes find together, refuse each other, and leave.
+//! Tests of cluster formation, of the rejection of mismatched nodes, and of shutdown.
 
 use crate::harness::ports::is_free;
 use crate::harness::{
-    Cluster, PARTITIONS, PATIENCE, dial, eventually, expect, health, http, read_to_end,
+    Cluster, PARTITIONS, TIMEOUT, dial, eventually, expect, health, http, read_to_end,
 };
 use std::io::Write;
 use std::net::TcpListener;
@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 
 /// Waits until a port of a starting node accepts connections.
 fn wait_listening(cluster: &mut Cluster, id: u16, port: u16) {
-    eventually(&format!("node {id} listens on {port}"), PATIENCE, || {
-        let ended = cluster.process(id).ended();
+    eventually(&format!("node {id} listens on {port}"), TIMEOUT, || {
+        let ended = cluster.process(id).exit_status();
         assert!(ended.is_none(), "node {id} ended: {ended:?}");
         (!is_free(port)).then_some(())
     });
 }
 
 #[test]
-fn nobody_serves_before_all_are_there() {
+fn no_node_serves_until_all_nodes_have_joined() {
     let mut cluster = Cluster::new(3);
     cluster.spawn(1);
     let ports = cluster.ports(1);
@@ -34,10 +34,10 @@ fn nobody_serves_before_all_are_there() {
     cluster.wait_log(1, &["waiting for nodes 2, 3"]);
 
     cluster.spawn(2);
-    // Both see each other, and wait for the third only.
+    // Nodes 1 and 2 connect to each other, and then wait only for node 3.
     for id in [1, 2] {
         let http_port = cluster.ports(id).http;
-        eventually(&format!("node {id} waits for node 3 only"), PATIENCE, || {
+        eventually(&format!("node {id} waits for node 3 only"), TIMEOUT, || {
             let (status, body) = http(http_port, "/health")?;
             assert_eq!(status, 503, "node {id} serves without node 3: {body}");
             let told: serde_json::Value = serde_json::from_str(&body).ok()?;
@@ -53,21 +53,21 @@ fn nobody_serves_before_all_are_there() {
         cluster.wait_ready(id);
     }
     let took = started.elapsed();
-    // Well under a second on a quiet machine.
+    // This takes well under a second on an idle machine.
     assert!(took < Duration::from_secs(3), "ready {took:?} after the last node was started");
     for id in cluster.ids() {
-        let reply = cluster.connect(id).say("MSET a 1 b 2 c 3");
+        let reply = cluster.connect(id).call("MSET a 1 b 2 c 3");
         assert_eq!(reply, "OK", "at node {id}");
     }
-    // A connection that came too early is served now.
+    // The port that replied `LOADING` earlier now serves commands.
     let mut early = dial(ports.client);
     early.write_all(b"GET b\r\n").unwrap();
     expect(&mut early, "$1\r\n2\r\n");
 }
 
 #[test]
-fn the_last_to_start_finds_the_others_at_once() {
-    // In every order of starting.
+fn cluster_forms_promptly_after_the_last_node_starts() {
+    // Start the nodes in several orders.
     for order in [[1, 2, 3], [3, 2, 1], [2, 3, 1]] {
         let mut cluster = Cluster::new(3);
         for id in order {
@@ -88,18 +88,19 @@ fn the_last_to_start_finds_the_others_at_once() {
     }
 }
 
-/// The power goes when some nodes know that the cluster is formed and others do not yet: those have
-/// said that they are ready, have promised nothing, and are the replicas that they were.
+/// Simulates a power failure when only some nodes have recorded that the cluster is formed. The
+/// other nodes have announced readiness but have made no promises as replicas, so they keep their
+/// replica identities.
 #[test]
-fn a_power_cut_during_the_formation_is_no_lost_disk() {
+fn power_failure_during_formation_is_not_treated_as_disk_loss() {
     for unformed in [&[2, 3][..], &[1], &[1, 2, 3]] {
         let mut cluster = Cluster::start();
-        assert_eq!(cluster.connect(1).say("MSET a 1 b 2 c 3"), "OK");
+        assert_eq!(cluster.connect(1).call("MSET a 1 b 2 c 3"), "OK");
         cluster.ids().for_each(|id| cluster.kill(id));
         unformed.iter().for_each(|id| cluster.edit_identity(*id, "formed", "no"));
         cluster.start_all();
         for id in cluster.ids() {
-            assert_eq!(cluster.connect(id).say("MGET a b c"), "[\"1\" \"2\" \"3\"]");
+            assert_eq!(cluster.connect(id).call("MGET a b c"), "[\"1\" \"2\" \"3\"]");
             let log = cluster.log(id);
             assert!(!log.contains("rejoining"), "node {id} takes its disk for a new one: {log}");
         }
@@ -107,22 +108,24 @@ fn a_power_cut_during_the_formation_is_no_lost_disk() {
 }
 
 #[test]
-fn a_cluster_of_one_waits_for_nobody() {
+fn single_node_cluster_forms_immediately() {
     let mut cluster = Cluster::new(1);
     cluster.spawn(1);
     cluster.wait_ready(1);
-    assert_eq!(cluster.connect(1).say("MSET a 1 b 2 c 3"), "OK");
-    assert_eq!(cluster.connect(1).say("MGET a b c"), "[\"1\" \"2\" \"3\"]");
+    assert_eq!(cluster.connect(1).call("MSET a 1 b 2 c 3"), "OK");
+    assert_eq!(cluster.connect(1).call("MGET a b c"), "[\"1\" \"2\" \"3\"]");
 }
 
-/// Nodes 1 and 2 have the cluster's file; node 3 comes with another.
-fn strangers_are_refused(
+/// Starts nodes 1 and 2 with the cluster's configuration and node 3 with the one from `other`.
+/// Checks that the logs of nodes 1 and 3 contain `at_one` and `at_three`.
+fn assert_mismatched_node_is_rejected(
     other: impl FnOnce(&Cluster) -> String,
     at_one: &[&str],
     at_three: &[&str],
 ) {
     let mut cluster = Cluster::new(3);
-    // Whatever it leaves on its disk is another's.
+    // Use a separate data directory, because node 3 will mark it as belonging to the other
+    // configuration.
     let text = other(&cluster).replace("/data\"", "/other-data\"");
     let file = cluster.write("other.yaml", &text);
     cluster.spawn(1);
@@ -135,18 +138,18 @@ fn strangers_are_refused(
         assert_ne!(status, Some(200), "node {id} serves with a stranger in the cluster");
     }
 
-    // With the right file it is let in, and nobody else has to be started again.
+    // With the correct configuration, node 3 is admitted without a restart of the other nodes.
     cluster.kill(3);
     cluster.spawn(3);
     for id in cluster.ids() {
         cluster.wait_ready(id);
     }
-    assert_eq!(cluster.connect(1).say("MSET a 1 b 2 c 3"), "OK");
+    assert_eq!(cluster.connect(1).call("MSET a 1 b 2 c 3"), "OK");
 }
 
 #[test]
-fn a_node_of_another_cluster_is_refused_and_both_say_why() {
-    strangers_are_refused(
+fn node_of_another_cluster_is_rejected_and_both_sides_log_why() {
+    assert_mismatched_node_is_rejected(
         |cluster| cluster.yaml("someone-elses", PARTITIONS),
         &["refuse", "someone-elses"],
         &["refuse", "someone-elses"],
@@ -154,8 +157,8 @@ fn a_node_of_another_cluster_is_refused_and_both_say_why() {
 }
 
 #[test]
-fn a_node_with_other_partitions_is_refused_and_both_say_why() {
-    strangers_are_refused(
+fn partition_count_mismatch_is_rejected_and_both_sides_log_why() {
+    assert_mismatched_node_is_rejected(
         |cluster| cluster.yaml(cluster.name(), 24),
         &["refuse", "cluster.yaml differs in partitions", "'24' on node 3", "'12' on node"],
         &["refuse", "cluster.yaml differs in partitions", "'24' on node 3", "'12' on node"],
@@ -163,7 +166,7 @@ fn a_node_with_other_partitions_is_refused_and_both_say_why() {
 }
 
 #[test]
-fn sigterm_finishes_replies_and_ends_with_zero() {
+fn sigterm_drains_replies_and_exits_with_zero() {
     let mut cluster = Cluster::start_with("limits: { failover_wait: 300ms }\n");
     for (id, signal) in [(2, "TERM"), (1, "INT")] {
         let mut stream = dial(cluster.ports(id).client);
@@ -178,13 +181,13 @@ fn sigterm_finishes_replies_and_ends_with_zero() {
         let status = cluster.process(id).wait();
         assert_eq!(status.code(), Some(0), "node {id} after SIG{signal}: {status}");
     }
-    // One of three is no majority.
+    // The one remaining node is not a majority.
     let mut third = cluster.connect(3);
     for key in [cluster.key_on(3, "near"), cluster.key_on(1, "far")] {
-        eventually("a minority serves nothing", PATIENCE, || {
-            third.say(&format!("GET {key}")).starts_with("-CLUSTERDOWN").then_some(())
+        eventually("a minority serves nothing", TIMEOUT, || {
+            third.call(&format!("GET {key}")).starts_with("-CLUSTERDOWN").then_some(())
         });
-        let reply = third.say(&format!("SET {key} x"));
+        let reply = third.call(&format!("SET {key} x"));
         assert!(reply.starts_with("-CLUSTERDOWN"), "{reply}");
     }
 }
@@ -201,7 +204,7 @@ fn a_node_that_waits_can_be_stopped() {
 }
 
 #[test]
-fn a_taken_port_is_named() {
+fn port_conflict_error_names_the_port() {
     for which in 0..3 {
         let mut cluster = Cluster::new(3);
         let ports = cluster.ports(1);
@@ -216,7 +219,7 @@ fn a_taken_port_is_named() {
 }
 
 #[test]
-fn http_tells_health_status_metrics_and_throughput() {
+fn http_serves_health_status_metrics_and_throughput() {
     let cluster = Cluster::start();
     let keys = cluster.keys_everywhere("http", 2);
     for id in cluster.ids() {

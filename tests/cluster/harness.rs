@@ -1,7 +1,8 @@
-//! Starts, hurts and stops the processes of a cluster, and talks to them.
+//! Test harness that starts and stops the processes of a cluster, injects faults, and provides
+//! clients.
 //!
-//! Nothing here waits for a fixed time: whatever is waited for is asked for again until it is
-//! there or a deadline passes ([`eventually`]).
+//! The harness never waits for a fixed time. It polls each condition until the condition holds or a
+//! deadline passes ([`eventually`]).
 
 use redis::{RedisResult, Value};
 use std::collections::BTreeMap;
@@ -22,39 +23,40 @@ pub mod ports;
 #[path = "tunnel.rs"]
 mod tunnel;
 
-use network::{Network, home};
+use network::{Network, bind_address};
 pub use ports::free_port;
 
-/// How many partitions a test cluster has, as `cluster.yaml` has by default.
+/// The number of partitions in a test cluster, which equals the default in `cluster.yaml`.
 pub const PARTITIONS: u16 = 12;
 
-/// How long anything may take before the test gives up: generous, for slow and busy machines.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+/// The default timeout for any wait in a test. It is generous, to allow for slow and busy machines.
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Three copies, each synced before a write is acknowledged: what a cluster has by default.
+/// The default storage class: three replicas, with writes synced before they are acknowledged.
 pub const REPLICATED: &str = "{ mode: strong, replicas: 3, durability: sync }";
 
-/// One copy of each key, in memory: it is gone with its node.
+/// A storage class with one in-memory replica, so keys are lost when their node stops.
 pub const IN_MEMORY: &str = "{ mode: strong, replicas: 1, durability: none }";
 
-/// How often a condition is asked for again.
+/// The interval between two polls of a condition.
 const POLL: Duration = Duration::from_millis(5);
 
-/// The binary under test.
+/// Returns the path of the binary under test.
 pub fn binary() -> PathBuf {
     std::env::var_os("QUORATE_BINARY")
         .map_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_quorate")), PathBuf::from)
 }
 
-/// Asks until `ask` answers, and returns the answer.
+/// Polls `query` until it returns `Some`, and returns the value.
 ///
 /// # Panics
-/// When it has no answer within `deadline`.
+///
+/// Panics if there is no value within `deadline`.
 #[track_caller]
-pub fn eventually<T>(what: &str, deadline: Duration, mut ask: impl FnMut() -> Option<T>) -> T {
+pub fn eventually<T>(what: &str, deadline: Duration, mut query: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();
     loop {
-        if let Some(answer) = ask() {
+        if let Some(answer) = query() {
             return answer;
         }
         assert!(begun.elapsed() < deadline, "not within {deadline:?}: {what}");
@@ -62,23 +64,26 @@ pub fn eventually<T>(what: &str, deadline: Duration, mut ask: impl FnMut() -> Op
     }
 }
 
-/// Tells threads to stop when it is dropped, also where the test fails: a scope waits for its
-/// threads before it lets a panic out, and those that were never told would keep it for ever.
-pub struct StopAtEnd<'a>(pub &'a AtomicBool);
+/// A guard that sets a stop flag when it is dropped, including when the test panics.
+///
+/// A thread scope joins its threads before it propagates a panic. Without the guard, a failing test
+/// would hang on threads that are never stopped.
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
-impl Drop for StopAtEnd<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// The partition of a key.
+/// Returns the partition that holds `key`.
 pub fn partition_of(key: &str) -> u16 {
     let slot = crc16(tag_of(key.as_bytes())) % 16_384;
     (u32::from(slot) * u32::from(PARTITIONS) / 16_384) as u16
 }
 
-/// The node that leads a key's partition while all is well: each node leads a run of partitions.
+/// Returns the node that leads the partition of `key` in a healthy cluster, where each node leads a
+/// contiguous range of partitions.
 pub fn leader_of(key: &str, nodes: u16) -> u16 {
     assert!(PARTITIONS.is_multiple_of(nodes), "all runs are of one length");
     partition_of(key) / (PARTITIONS / nodes) + 1
@@ -92,7 +97,8 @@ fn tag_of(key: &[u8]) -> &[u8] {
     }
 }
 
-/// CRC16/XMODEM, bit by bit: a second opinion on the table-driven one in `cluster/slots.rs`.
+/// Computes CRC16/XMODEM bit by bit, as an independent check of the table-driven version in
+/// `crates/cluster/src/slots.rs`.
 fn crc16(bytes: &[u8]) -> u16 {
     bytes.iter().fold(0, |crc: u16, byte| {
         (0..8).fold(crc ^ (u16::from(*byte) << 8), |crc, _| {
@@ -101,19 +107,19 @@ fn crc16(bytes: &[u8]) -> u16 {
     })
 }
 
-/// A process of the binary whose output goes to a file. It is killed when dropped.
+/// A child process, usually of the binary under test. It is killed when dropped.
 pub struct Process {
     child: Child,
 }
 
 impl Process {
-    /// Starts the binary; its output is appended to `log`.
+    /// Starts the binary and appends its output to `log`.
     pub fn start(args: &[&str], log: &Path) -> Process {
-        Process::start_in(args, log, &[])
+        Process::start_with_env(args, log, &[])
     }
 
-    /// The same, with more in its environment.
-    fn start_in(args: &[&str], log: &Path, environment: &[(&str, &OsStr)]) -> Process {
+    /// Starts the binary with additional environment variables, and appends its output to `log`.
+    fn start_with_env(args: &[&str], log: &Path, environment: &[(&str, &OsStr)]) -> Process {
         let out = File::options().create(true).append(true).open(log).expect("a log file");
         let err = out.try_clone().expect("a second handle of the log file");
         let child = Command::new(binary())
@@ -127,8 +133,13 @@ impl Process {
         Process { child }
     }
 
-    /// Starts the binary as the caller likes: with other streams, limits, surroundings.
-    pub fn start_by(args: &[&str], log: &Path, prepare: impl FnOnce(&mut Command)) -> Process {
+    /// Starts the binary after `prepare` has adjusted the command, for example its streams,
+    /// resource limits or environment.
+    pub fn start_customised(
+        args: &[&str],
+        log: &Path,
+        prepare: impl FnOnce(&mut Command),
+    ) -> Process {
         let out = File::options().create(true).append(true).open(log).expect("a log file");
         let err = out.try_clone().expect("a second handle of the log file");
         let mut command = Command::new(binary());
@@ -137,45 +148,46 @@ impl Process {
         Process { child: command.spawn().expect("the binary starts") }
     }
 
-    /// Starts the binary with a standard output that the caller made.
+    /// Starts the binary with `out` as its standard output.
     pub fn start_with_output(args: &[&str], out: impl Into<Stdio>) -> Process {
         let mut command = Command::new(binary());
         command.args(args).stdin(Stdio::null()).stdout(out);
         Process { child: command.spawn().expect("the binary starts") }
     }
 
-    /// The same, with a standard error that goes to a file.
+    /// Starts the binary with `out` as its standard output and `err` as its standard error.
     pub fn start_with_outputs(args: &[&str], out: impl Into<Stdio>, err: File) -> Process {
         let mut command = Command::new(binary());
         command.args(args).stdin(Stdio::null()).stdout(out).stderr(err);
         Process { child: command.spawn().expect("the binary starts") }
     }
 
-    /// Any other process that is to end with the test.
+    /// Takes ownership of any child process, so that it is killed when the test ends.
     pub fn adopt(child: Child) -> Process {
         Process { child }
     }
 
-    /// The reader of its standard error, if that is a pipe.
+    /// Takes the read end of the process's standard error, if that is a pipe.
     pub fn take_stderr(&mut self) -> Option<std::process::ChildStderr> {
         self.child.stderr.take()
     }
 
-    /// Sends a signal by its name (`STOP`, `CONT`, `TERM`, `INT`).
+    /// Sends a signal by name (`STOP`, `CONT`, `TERM`, `INT`).
     pub fn signal(&self, name: &str) {
         let kill = format!("kill -{name} {}", self.child.id());
         let status = Command::new("sh").arg("-c").arg(&kill).status().expect("a shell");
         assert!(status.success(), "{kill}: {status}");
     }
 
-    /// Whether it has a socket.
+    /// Returns whether the process has an open socket.
     pub fn has_socket(&self) -> bool {
         let files = fs::read_dir(format!("/proc/{}/fd", self.child.id())).expect("its files");
         let mut targets = files.flatten().filter_map(|file| fs::read_link(file.path()).ok());
         targets.any(|target| target.to_string_lossy().starts_with("socket:"))
     }
 
-    /// Whether each of its threads has stopped (`STOP`): the signal's sender does not wait for that.
+    /// Returns whether all threads of the process have stopped. Sending `STOP` returns before they
+    /// have.
     pub fn is_stopped(&self) -> bool {
         let tasks = format!("/proc/{}/task", self.child.id());
         let tasks = fs::read_dir(tasks).expect("the threads of a process");
@@ -186,20 +198,20 @@ impl Process {
         states.all(|state| state == 'T')
     }
 
-    /// `kill -9`.
+    /// Kills the process with `SIGKILL` and waits for it to exit.
     pub fn kill(&mut self) {
-        // A process that is gone already is as dead as it can be.
+        // Errors are ignored because the process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Waits until the process has ended by itself.
+    /// Waits for the process to exit, and returns its exit status.
     #[track_caller]
     pub fn wait(&mut self) -> ExitStatus {
-        eventually("the process ends", PATIENCE, || self.ended())
+        eventually("the process ends", TIMEOUT, || self.exit_status())
     }
 
-    /// The memory that the process has in use, in bytes.
+    /// Returns the resident memory of the process, in bytes.
     pub fn memory(&self) -> u64 {
         self.status_bytes("VmRSS:")
     }
@@ -221,8 +233,8 @@ impl Process {
         size.and_then(|size| size.parse::<u64>().ok()).expect("kibibytes") * 1024
     }
 
-    /// How the process ended, if it has.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    /// Returns the exit status, or `None` if the process is still running.
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("a child can be waited for")
     }
 }
@@ -233,8 +245,8 @@ impl Drop for Process {
     }
 }
 
-/// Runs the binary to its end: exit code, standard output, standard error. One that does not end
-/// is killed, and the test fails.
+/// Runs the binary to completion and returns its exit code, standard output and standard error. If
+/// it does not exit in time, it is killed and the test fails.
 #[track_caller]
 pub fn run(args: &[&str]) -> (Option<i32>, String, String) {
     let folder = TempDir::new().expect("a temporary folder");
@@ -251,7 +263,7 @@ pub fn run(args: &[&str]) -> (Option<i32>, String, String) {
     (status.code(), out, err)
 }
 
-/// One node of the file.
+/// The ports of one node in `cluster.yaml`.
 #[derive(Clone, Copy, Debug)]
 pub struct Ports {
     pub client: u16,
@@ -259,8 +271,8 @@ pub struct Ports {
     pub http: u16,
 }
 
-/// A cluster of processes, each started with `--role node` on a generated `cluster.yaml`. Each has
-/// a data directory of its own, which it finds again when it is started again.
+/// A cluster of processes, each started with `--role node` and a generated `cluster.yaml`. Each
+/// node has its own data directory, which persists across restarts.
 pub struct Cluster {
     folder: TempDir,
     name: String,
@@ -268,13 +280,14 @@ pub struct Cluster {
     ports: Vec<Ports>,
     processes: Vec<Option<Process>>,
     network: Option<Network>,
-    /// Where nodes die that are started from now on: each once.
+    /// The failpoint for each node's next start. An entry is removed when the node starts.
     armed: BTreeMap<u16, String>,
-    /// What stands between the nodes and their clocks, in [`Cluster::start_with_clocks`].
+    /// The path of the preloaded library that shifts the nodes' clocks. Set by
+    /// [`Cluster::start_with_clocks`].
     clocks: Option<PathBuf>,
 }
 
-/// By how many milliseconds a node's clocks are ahead.
+/// The offsets of a node's clocks, in milliseconds. A positive offset puts the clock ahead.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
     pub wall: i64,
@@ -283,12 +296,13 @@ pub struct Clock {
 }
 
 impl Cluster {
-    /// Three nodes with three copies of everything, all ready.
+    /// Starts three nodes with three replicas of each partition, and waits until they are ready.
     pub fn start() -> Cluster {
         Cluster::start_with("")
     }
 
-    /// The same, of a file that ends with these lines.
+    /// Starts three replicated nodes with `more` appended to `cluster.yaml`, and waits until they
+    /// are ready.
     pub fn start_with(more: &str) -> Cluster {
         let mut cluster = Cluster::new(3);
         let text = cluster.yaml(&cluster.name, PARTITIONS) + more;
@@ -297,12 +311,14 @@ impl Cluster {
         cluster
     }
 
-    /// Three nodes with one copy of everything, in memory, all ready.
+    /// Starts three nodes with one in-memory replica of each partition, and waits until they are
+    /// ready.
     pub fn start_in_memory() -> Cluster {
         Cluster::start_in_memory_with("")
     }
 
-    /// The same, of a file that ends with these lines.
+    /// Starts three in-memory nodes with `more` appended to `cluster.yaml`, and waits until they
+    /// are ready.
     pub fn start_in_memory_with(more: &str) -> Cluster {
         let mut cluster = Cluster::new(3);
         cluster.class = IN_MEMORY;
@@ -312,51 +328,57 @@ impl Cluster {
         cluster
     }
 
-    /// Three nodes that reach each other over a [`Network`], all ready.
+    /// Starts three nodes connected through a [`Network`], and waits until they are ready.
     pub fn start_networked() -> Cluster {
         Cluster::start_networked_of(3, REPLICATED)
     }
 
-    /// So many of them, with tables of this class. `QUORATE_FAULT_TLS` has them protected.
+    /// Starts `nodes` nodes connected through a [`Network`], with `class` as the default storage
+    /// class. Setting `QUORATE_FAULT_TLS` enables TLS and ACL checks.
     pub fn start_networked_of(nodes: u16, class: &'static str) -> Cluster {
         Cluster::start_behind_network(nodes, class, std::env::var_os("QUORATE_FAULT_TLS").is_some())
     }
 
-    /// If it `is_protected`, it has mutual TLS on every port, and every command is checked by rules.
-    pub fn start_behind_network(nodes: u16, class: &'static str, is_protected: bool) -> Cluster {
+    /// Starts `nodes` nodes connected through a [`Network`]. If `is_secure` is true, every port
+    /// requires mutual TLS and every command is checked against ACL rules.
+    pub fn start_behind_network(nodes: u16, class: &'static str, is_secure: bool) -> Cluster {
         let mut cluster = Cluster::new(nodes);
         cluster.class = class;
         let [certs, file] = ["certs", "cluster.yaml"].map(|name| cluster.folder.path().join(name));
         let mut more = String::new();
-        if is_protected {
+        if is_secure {
             let made =
                 run(&["certs", &certs.to_string_lossy(), "--config", &file.to_string_lossy()]);
             assert_eq!(made.0, Some(0), "{made:?}");
             more += &format!("tls: {{ dir: {certs:?}, client_certificates: true }}\n");
             more += "users: [{ name: default, rules: nopass ~?* &* +@all }]\n";
         }
-        // Each binds to an address of its own; at the one that the file names listens the network,
-        // so that the nodes agree on the file.
+        // Each node binds its own address, and the proxy listens on the address listed for the
+        // node. All nodes can therefore share one node list.
         for id in cluster.ids() {
             let text = cluster.yaml(&cluster.name, PARTITIONS);
-            cluster.write(&format!("node-{id}.yaml"), &format!("{text}{more}bind: {}\n", home(id)));
+            cluster.write(
+                &format!("node-{id}.yaml"),
+                &format!("{text}{more}bind: {}\n", bind_address(id)),
+            );
         }
-        cluster.network = Some(Network::between(
-            &cluster.ports,
-            is_protected.then(|| tunnel::Tunnel::new(&certs)),
-        ));
+        cluster.network =
+            Some(Network::between(&cluster.ports, is_secure.then(|| tunnel::Tunnel::new(&certs))));
         cluster.start_all();
         cluster
     }
 
-    /// Three nodes with three copies of everything, all ready, whose wall clocks are so many ms
-    /// ahead: [`Cluster::set_clock`] changes that. None, with a word about it, where there is no C
-    /// compiler to make what stands between a node and its clocks.
+    /// Starts three replicated nodes whose wall clocks are offset by `ahead` milliseconds, and
+    /// waits until they are ready. [`Cluster::set_clock`] changes the offsets later.
+    ///
+    /// Prints a notice and returns `None` if there is no C compiler to build the library that
+    /// shifts the clocks.
     pub fn start_with_clocks(ahead: [i64; 3]) -> Option<Cluster> {
         Cluster::new(3).started_with_clocks(ahead)
     }
 
-    /// The same with one copy of everything, in memory.
+    /// Starts a cluster like [`Cluster::start_with_clocks`], but with one in-memory replica of each
+    /// partition.
     pub fn start_in_memory_with_clocks(ahead: [i64; 3]) -> Option<Cluster> {
         let mut cluster = Cluster::new(3);
         cluster.class = IN_MEMORY;
@@ -390,11 +412,11 @@ impl Cluster {
         Some(cluster)
     }
 
-    /// Sets a node's clocks, whether it runs or not.
+    /// Sets a node's clock offsets. The node may be running or stopped.
     pub fn set_clock(&self, id: u16, clock: Clock) {
         let Clock { wall, monotonic, boottime } = clock;
         let bytes = [wall, monotonic, boottime].map(i64::to_ne_bytes).concat();
-        // In place: the node has mapped it.
+        // Overwrite the file in place, because the node has memory-mapped it.
         let file =
             File::options().create(true).truncate(false).write(true).open(self.clock_file(id));
         let mut file = file.expect("a file in a temporary folder");
@@ -405,7 +427,7 @@ impl Cluster {
         self.folder.path().join(format!("clock-{id}"))
     }
 
-    /// A cluster's file and ports; no process runs yet.
+    /// Allocates ports and writes `cluster.yaml`, but starts no process.
     pub fn new(nodes: u16) -> Cluster {
         let ports: Vec<Ports> = (0..nodes)
             .map(|_| Ports { client: free_port(), peer: free_port(), http: free_port() })
@@ -426,8 +448,8 @@ impl Cluster {
         cluster
     }
 
-    /// Starts every node that does not run, and waits until all are ready and every partition is
-    /// led.
+    /// Starts every node that is not running, and waits until all nodes are ready and every
+    /// partition has a leader.
     pub fn start_all(&mut self) {
         for id in self.ids() {
             if self.processes[usize::from(id) - 1].is_none() {
@@ -435,25 +457,27 @@ impl Cluster {
             }
         }
         self.ids().for_each(|id| self.wait_ready(id));
-        self.ids().for_each(|id| self.wait_led(id));
+        self.ids().for_each(|id| self.wait_for_leaders(id));
     }
 
-    /// The cluster's name.
+    /// Returns the cluster's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The network between the nodes, of [`Cluster::start_networked`].
+    /// Returns the network between the nodes. Panics unless the cluster has one, as after
+    /// [`Cluster::start_networked`].
     pub fn network(&self) -> &Network {
         self.network.as_ref().expect("a cluster with a network")
     }
 
-    /// Where a node has its data.
+    /// Returns the path of a node's data directory.
     pub fn data(&self, id: u16) -> PathBuf {
         self.folder.path().join("data").join(format!("node-{id}"))
     }
 
-    /// Has the identity of a node's folder say something else in a field that it has.
+    /// Overwrites an existing field in the `identity` file of a node's data directory, and updates
+    /// the file's checksum.
     pub fn edit_identity(&self, id: u16, field: &str, value: &str) {
         let file = self.data(id).join("identity");
         let text = fs::read_to_string(&file).expect("an identity");
@@ -472,8 +496,10 @@ impl Cluster {
         fs::write(&file, format!("{text}crc: {crc:08x}\n")).expect("written");
     }
 
-    /// The text of a `cluster.yaml` for this cluster's nodes. Each has two arbiters, so that
-    /// Buckets, Sessions and Peers meet over threads; the local role has one.
+    /// Returns the text of a `cluster.yaml` for this cluster's nodes.
+    ///
+    /// Each node gets two worker threads, so that Buckets, Sessions and Peers communicate across
+    /// threads. The local role uses only one.
     pub fn yaml(&self, name: &str, partitions: u16) -> String {
         let mut text = format!("cluster: {name}\nnodes:\n");
         for (id, Ports { client, peer, http }) in (1..).zip(&self.ports) {
@@ -484,37 +510,37 @@ impl Cluster {
         text += &format!("partitions: {partitions}\n");
         text += &format!("defaults: {}\n", self.class);
         text += "arbiters: 2\n";
-        // Files of the log are allocated whole, and many clusters run side by side.
+        // Keep log segments small: they are preallocated, and many clusters run in parallel.
         text += "replication: { segment: 4MiB }\n";
         text += &format!("data: {:?}\n", self.folder.path().join("data"));
         text
     }
 
-    /// Writes a file into the cluster's folder.
+    /// Writes a file to the cluster's temporary directory and returns its path.
     pub fn write(&self, file: &str, text: &str) -> PathBuf {
         let path = self.folder.path().join(file);
         fs::write(&path, text).expect("a file in a temporary folder");
         path
     }
 
-    /// The ids of the nodes, from 1.
+    /// Returns the node IDs, which start at 1.
     pub fn ids(&self) -> std::ops::RangeInclusive<u16> {
         1..=self.ports.len() as u16
     }
 
-    /// The ports of a node.
+    /// Returns the ports of a node.
     pub fn ports(&self, id: u16) -> Ports {
         self.ports[usize::from(id) - 1]
     }
 
-    /// Starts a node.
+    /// Starts a node without waiting for it to become ready.
     pub fn spawn(&mut self, id: u16) {
         let own = self.folder.path().join(format!("node-{id}.yaml"));
         let file = if own.exists() { own } else { self.folder.path().join("cluster.yaml") };
         self.spawn_with(id, &file);
     }
 
-    /// Starts a node with a file of its own.
+    /// Starts a node with the given configuration file.
     pub fn spawn_with(&mut self, id: u16, file: &Path) {
         assert!(self.processes[usize::from(id) - 1].is_none(), "node {id} runs already");
         let file = file.to_str().expect("a path in UTF-8");
@@ -529,57 +555,58 @@ impl Cluster {
             environment.push(("LD_PRELOAD", library.as_os_str()));
             environment.push(("QUORATE_TEST_CLOCK", clock.as_os_str()));
         }
-        let started = Process::start_in(&args, &log, &environment);
+        let started = Process::start_with_env(&args, &log, &environment);
         self.processes[usize::from(id) - 1] = Some(started);
     }
 
-    /// Starts a node as the caller likes ([`Process::start_by`]).
-    pub fn spawn_by(&mut self, id: u16, prepare: impl FnOnce(&mut Command)) {
+    /// Starts a node after `prepare` has adjusted the command (see [`Process::start_customised`]).
+    pub fn spawn_customised(&mut self, id: u16, prepare: impl FnOnce(&mut Command)) {
         let slot = &mut self.processes[usize::from(id) - 1];
         assert!(slot.is_none(), "node {id} runs already");
         let file = self.folder.path().join("cluster.yaml");
         let file = file.to_str().expect("a path in UTF-8");
         let args = ["--role", "node", "--id", &id.to_string(), "--config", file];
         let log = self.folder.path().join(format!("node-{id}.log"));
-        *slot = Some(Process::start_by(&args, &log, prepare));
+        *slot = Some(Process::start_customised(&args, &log, prepare));
     }
 
-    /// Has a node die at a point in the life that begins next.
+    /// Sets a failpoint that will kill the node during its next run.
     #[cfg(feature = "failpoints")]
     pub fn arm(&mut self, id: u16, point: &str) {
         self.armed.insert(id, point.to_owned());
     }
 
-    /// A running node.
+    /// Returns the process of a running node.
     #[track_caller]
     pub fn process(&mut self, id: u16) -> &mut Process {
         self.processes[usize::from(id) - 1].as_mut().expect("the node runs")
     }
 
-    /// `kill -9`: nothing is said to anybody.
+    /// Kills a node with `SIGKILL`, so it cannot notify clients or peers.
     pub fn kill(&mut self, id: u16) {
         self.process(id).kill();
         self.processes[usize::from(id) - 1] = None;
     }
 
-    /// Stops a node in the middle of whatever it does; its sockets stay open.
+    /// Suspends a node with `SIGSTOP`. Its sockets stay open.
     ///
-    /// On a busy machine its threads stop one after the other, each when it is run again.
+    /// Waits until all threads have stopped, because on a busy machine each thread stops only when
+    /// it is next scheduled.
     pub fn pause(&mut self, id: u16) {
         self.process(id).signal("STOP");
         let tasks = format!("/proc/{}/task", self.process(id).child.id());
         let stopped = |task: std::fs::DirEntry| {
             let stat = std::fs::read_to_string(task.path().join("stat")).unwrap_or_default();
-            // Behind the name, which may have anything in it.
+            // The state follows the thread name, which can contain any character, including `)`.
             stat.rsplit_once(')').is_none_or(|(_, rest)| rest.trim_start().starts_with('T'))
         };
-        eventually(&format!("node {id} stands still"), PATIENCE, || {
+        eventually(&format!("node {id} stands still"), TIMEOUT, || {
             let mut tasks = std::fs::read_dir(&tasks).ok()?.flatten();
             tasks.all(stopped).then_some(())
         });
     }
 
-    /// Lets a paused node go on.
+    /// Resumes a paused node.
     pub fn resume(&mut self, id: u16) {
         self.process(id).signal("CONT");
     }
@@ -588,33 +615,33 @@ impl Cluster {
     #[track_caller]
     pub fn wait_ready(&mut self, id: u16) {
         let port = self.ports(id).http;
-        eventually(&format!("node {id} is ready"), PATIENCE, || {
-            if let Some(status) = self.process(id).ended() {
+        eventually(&format!("node {id} is ready"), TIMEOUT, || {
+            if let Some(status) = self.process(id).exit_status() {
                 panic!("node {id} ended before it was ready: {status}");
             }
             (http(port, "/health")?.1 == r#"{"status":"ready"}"#).then_some(())
         });
     }
 
-    /// Waits until every partition answers a node's questions.
+    /// Waits until the node can reach a leader of every partition of table 0.
     #[track_caller]
-    pub fn wait_led(&self, id: u16) {
+    pub fn wait_for_leaders(&self, id: u16) {
         let mut client = self.connect(id);
-        eventually(&format!("every partition has a leader that node {id} knows"), PATIENCE, || {
-            client.say("DBSIZE").parse::<u64>().ok()
+        eventually(&format!("every partition has a leader that node {id} knows"), TIMEOUT, || {
+            client.call("DBSIZE").parse::<u64>().ok()
         });
     }
 
-    /// What `/status` of a node says, unless it does not answer.
+    /// Returns a node's `/status` document, or `None` if the node does not respond.
     pub fn status(&self, id: u16) -> Option<serde_json::Value> {
         let (_, body) = http(self.ports(id).http, "/status")?;
         serde_json::from_str(&body).ok()
     }
 
-    /// The node that leads a key's partition, as far as node `asked` knows.
-    pub fn leader_now(&self, key: &str, asked: u16) -> Option<u16> {
+    /// Returns the current leader of the key's partition, according to node `observer`.
+    pub fn current_leader(&self, key: &str, observer: u16) -> Option<u16> {
         let partition = u64::from(partition_of(key));
-        let status = self.status(asked)?;
+        let status = self.status(observer)?;
         let leads = |node: &&serde_json::Value| {
             let mut led = node["leads"].as_array().into_iter().flatten();
             led.any(|one| one.as_u64() == Some(partition))
@@ -623,20 +650,21 @@ impl Cluster {
         leader["id"].as_u64().map(|id| id as u16)
     }
 
-    /// A key whose partition this node leads now.
+    /// Returns a key whose partition is currently led by node `id`, and waits if the node leads
+    /// none.
     #[track_caller]
     pub fn key_led_by(&self, id: u16, prefix: &str) -> String {
         let mut keys = (0..).map(|n| format!("{prefix}:{n}"));
-        eventually(&format!("node {id} leads a partition"), PATIENCE, || {
+        eventually(&format!("node {id} leads a partition"), TIMEOUT, || {
             let mut some = keys.by_ref().take(usize::from(PARTITIONS));
-            some.find(|key| self.leader_now(key, id) == Some(id))
+            some.find(|key| self.current_leader(key, id) == Some(id))
         })
     }
 
-    /// Waits until no transaction is under way, nothing is locked or unconfirmed and nobody waits,
-    /// on any node.
+    /// Waits until no node has an active transaction, a held lock, an unconfirmed outcome or a
+    /// waiting request.
     #[track_caller]
-    pub fn wait_at_rest(&self) {
+    pub fn wait_idle(&self) {
         for id in self.ids() {
             let mut last = String::new();
             let begun = Instant::now();
@@ -649,49 +677,49 @@ impl Cluster {
                 (open == [0; 3]).then_some(())
             };
             while at_rest().is_none() {
-                assert!(begun.elapsed() < PATIENCE, "not at rest within {PATIENCE:?}: {last}");
+                assert!(begun.elapsed() < TIMEOUT, "not at rest within {TIMEOUT:?}: {last}");
                 std::thread::sleep(POLL);
             }
         }
     }
 
-    /// What the node has written to its output so far.
+    /// Returns the node's log output so far.
     pub fn log(&self, id: u16) -> String {
         let bytes = fs::read(self.folder.path().join(format!("node-{id}.log")));
         String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
     }
 
-    /// Waits for a log line in which every one of `words` occurs.
+    /// Waits for a log line that contains all of `words`, and returns the line.
     #[track_caller]
     pub fn wait_log(&self, id: u16, words: &[&str]) -> String {
-        eventually(&format!("node {id} logs {words:?}"), PATIENCE, || {
+        eventually(&format!("node {id} logs {words:?}"), TIMEOUT, || {
             let log = self.log(id);
             let line = log.lines().find(|line| words.iter().all(|word| line.contains(word)));
             line.map(str::to_owned)
         })
     }
 
-    /// A connection to a node that serves, as soon as it listens.
+    /// Connects to a node with RESP2, retrying until the node listens.
     #[track_caller]
     pub fn connect(&self, id: u16) -> Client {
-        eventually("a node that serves", PATIENCE, || {
+        eventually("a node that serves", TIMEOUT, || {
             Client::connect(self.ports(id).client, Protocol::Resp2).ok()
         })
     }
 
-    /// A key that the given node leads.
+    /// Returns a key that node `id` leads in a healthy cluster.
     pub fn key_on(&self, id: u16, prefix: &str) -> String {
         self.keys_on(id, prefix, 1).remove(0)
     }
 
-    /// Keys that the given node leads.
+    /// Returns `count` keys that node `id` leads in a healthy cluster.
     pub fn keys_on(&self, id: u16, prefix: &str, count: usize) -> Vec<String> {
         let nodes = self.ports.len() as u16;
         let keys = (0..).map(|n| format!("{prefix}:{n}"));
         keys.filter(|key| leader_of(key, nodes) == id).take(count).collect()
     }
 
-    /// `each` keys of every node, the nodes in turn.
+    /// Returns `each` keys per node, interleaved so that consecutive keys have different leaders.
     pub fn keys_everywhere(&self, prefix: &str, each: usize) -> Vec<String> {
         let of_nodes: Vec<_> = self.ids().map(|id| self.keys_on(id, prefix, each)).collect();
         (0..each).flat_map(|n| of_nodes.iter().map(move |keys| keys[n].clone())).collect()
@@ -700,7 +728,8 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // Before the processes are killed, so that their last lines are what they said themselves.
+        // Print the logs before the processes are killed, so that the shutdown adds no lines to
+        // them.
         if std::thread::panicking() {
             for id in self.ids() {
                 let log = self.log(id);
@@ -712,16 +741,18 @@ impl Drop for Cluster {
     }
 }
 
-/// Which protocol a client speaks.
+/// The protocol version that a client uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     Resp2,
     Resp3,
 }
 
-/// Reads what is there, or comes next. A read with a timeout may end because the whole process was
-/// stopped for a while and goes on (signal(7)): that is no answer, and it is read again.
-pub fn read_on(stream: &mut TcpStream, bytes: &mut [u8]) -> std::io::Result<usize> {
+/// Reads from `stream`, retrying if the read is interrupted.
+///
+/// A read with a timeout can fail with `EINTR` when the whole process is stopped and then resumed.
+/// See signal(7).
+pub fn read_retrying(stream: &mut TcpStream, bytes: &mut [u8]) -> std::io::Result<usize> {
     loop {
         match stream.read(bytes) {
             Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
@@ -730,16 +761,16 @@ pub fn read_on(stream: &mut TcpStream, bytes: &mut [u8]) -> std::io::Result<usiz
     }
 }
 
-/// What the parser of the `redis` crate reads from.
+/// A stream that retries interrupted reads, as input for the `redis` crate's parser.
 struct Input(TcpStream);
 
 impl Read for Input {
     fn read(&mut self, bytes: &mut [u8]) -> std::io::Result<usize> {
-        read_on(&mut self.0, bytes)
+        read_retrying(&mut self.0, bytes)
     }
 }
 
-/// A connection, with the commands and replies of the `redis` crate.
+/// A client connection that uses the `redis` crate to encode commands and parse replies.
 pub struct Client {
     input: Input,
     parser: redis::Parser,
@@ -749,12 +780,12 @@ impl Client {
     /// Connects to a client port.
     pub fn connect(port: u16, protocol: Protocol) -> RedisResult<Client> {
         let address = ([127, 0, 0, 1], port).into();
-        let stream = TcpStream::connect_timeout(&address, PATIENCE)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        let stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_nodelay(true)?;
         let mut client = Client { input: Input(stream), parser: redis::Parser::new() };
         if protocol == Protocol::Resp3 {
-            client.ask(&["HELLO", "3"])?;
+            client.query(&["HELLO", "3"])?;
         }
         Ok(client)
     }
@@ -763,17 +794,21 @@ impl Client {
         self.parser.parse_value(&mut self.input)
     }
 
-    /// What comes next without being asked for, shown as text; nothing if that takes too long.
-    pub fn next(&mut self, patience: Duration) -> Option<String> {
-        self.input.0.set_read_timeout(Some(patience)).ok()?;
+    /// Returns the next reply or push message as text, or `None` if none arrives within `timeout`
+    /// or the read fails.
+    pub fn next(&mut self, timeout: Duration) -> Option<String> {
+        self.input.0.set_read_timeout(Some(timeout)).ok()?;
         let next = self.receive();
-        self.input.0.set_read_timeout(Some(PATIENCE)).ok()?;
+        self.input.0.set_read_timeout(Some(TIMEOUT)).ok()?;
         next.ok().map(|value| show_value(&value))
     }
 
-    /// As [`Client::say`], in RESP3: tells `drop` of keys that have changed since they were read, which may be
-    /// all, before it returns the reply.
-    pub fn ask_tracking(&mut self, words: &[&str], drop: &mut dyn FnMut(Option<&str>)) -> String {
+    /// Sends one command on a RESP3 connection with client tracking, and returns the reply as text
+    /// without quotes.
+    ///
+    /// Calls `drop` for each invalidated key that arrives before the reply. An argument of `None`
+    /// means that all keys are invalid.
+    pub fn call_tracking(&mut self, words: &[&str], drop: &mut dyn FnMut(Option<&str>)) -> String {
         self.input.0.write_all(&command(words).get_packed_command()).expect("it is sent");
         loop {
             match self.receive() {
@@ -791,29 +826,30 @@ impl Client {
         }
     }
 
-    /// Sends one command; what comes is read with [`Client::next`].
+    /// Sends one command without waiting. Use [`Client::next`] to read the reply.
     pub fn send<S: AsRef<str>>(&mut self, words: &[S]) {
         self.input.0.write_all(&command(words).get_packed_command()).expect("it is sent");
     }
 
     /// Sends one command and waits for its reply.
-    pub fn ask<S: AsRef<str>>(&mut self, words: &[S]) -> RedisResult<Value> {
+    pub fn query<S: AsRef<str>>(&mut self, words: &[S]) -> RedisResult<Value> {
         self.input.0.write_all(&command(words).get_packed_command())?;
         self.receive()?.extract_error()
     }
 
-    /// Sends one command, given as words between spaces, and shows its reply as text.
-    pub fn say(&mut self, line: &str) -> String {
-        show(&self.ask(&line.split_whitespace().collect::<Vec<_>>()))
+    /// Sends one command, given as whitespace-separated arguments, and returns its reply as text.
+    pub fn call(&mut self, line: &str) -> String {
+        show(&self.query(&line.split_whitespace().collect::<Vec<_>>()))
     }
 
-    /// Sends all commands in one write and shows their replies as text.
+    /// Sends all commands in one write and returns their replies as text.
     pub fn pipeline(&mut self, lines: &[String]) -> Vec<String> {
         let replies = self.try_pipeline(lines).expect("a pipeline is answered");
         replies.iter().map(show).collect()
     }
 
-    /// The same for a connection that may break.
+    /// Sends all commands in one write and returns their replies, or an error if the connection
+    /// breaks.
     pub fn try_pipeline(&mut self, lines: &[String]) -> RedisResult<Vec<RedisResult<Value>>> {
         let mut bytes = Vec::new();
         for line in lines {
@@ -825,20 +861,20 @@ impl Client {
         Ok(replies.into_iter().map(Value::extract_error).collect())
     }
 
-    /// The values of several keys, `None` for those absent.
+    /// Returns the values of `keys`, with `None` for each missing key.
     pub fn mget<S: AsRef<str>>(&mut self, keys: &[S]) -> RedisResult<Vec<Option<String>>> {
         let words: Vec<&str> =
             std::iter::once("MGET").chain(keys.iter().map(AsRef::as_ref)).collect();
-        Ok(redis::from_redis_value(self.ask(&words)?)?)
+        Ok(redis::from_redis_value(self.query(&words)?)?)
     }
 
-    /// Sets all keys to one value.
+    /// Sets all `keys` to `value` with one `MSET`.
     pub fn mset_all<S: AsRef<str>>(&mut self, keys: &[S], value: &str) -> RedisResult<()> {
         let mut words = vec!["MSET"];
         for key in keys {
             words.extend([key.as_ref(), value]);
         }
-        self.ask(&words).map(drop)
+        self.query(&words).map(drop)
     }
 }
 
@@ -850,7 +886,7 @@ fn command<S: AsRef<str>>(words: &[S]) -> redis::Cmd {
     command
 }
 
-/// A reply as `redis-cli` would show it, more or less: on one line.
+/// Formats a reply on one line, roughly as `redis-cli` would.
 pub fn show(reply: &RedisResult<Value>) -> String {
     match reply {
         Ok(value) => show_value(value),
@@ -880,21 +916,21 @@ fn show_value(value: &Value) -> String {
     }
 }
 
-/// A plain socket to a port, for what no client library would say.
+/// Opens a raw TCP connection, for sending bytes that no client library would send.
 pub fn dial(port: u16) -> TcpStream {
     let stream = TcpStream::connect(("127.0.0.1", port)).expect("a listener");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     stream.set_nodelay(true).expect("no delay");
     stream
 }
 
-/// Reads exactly the bytes expected; what came instead is shown when they do not come.
+/// Reads exactly the `expected` bytes. On a mismatch, panics with the bytes received.
 #[track_caller]
 pub fn expect(stream: &mut TcpStream, expected: &str) {
     let mut got = Vec::new();
     while got.len() < expected.len() && expected.as_bytes().starts_with(&got) {
         let mut piece = vec![0; expected.len() - got.len()];
-        match read_on(stream, &mut piece) {
+        match read_retrying(stream, &mut piece) {
             Ok(0) => break,
             Ok(n) => got.extend(&piece[..n]),
             Err(error) => panic!("got {:?}, then {error}", String::from_utf8_lossy(&got)),
@@ -903,30 +939,31 @@ pub fn expect(stream: &mut TcpStream, expected: &str) {
     assert_eq!(String::from_utf8_lossy(&got), expected);
 }
 
-/// Reads what has arrived, or arrives next.
+/// Returns the result of one read of up to 4096 bytes, blocking until data is available.
 pub fn read_some(stream: &mut TcpStream) -> String {
     let mut bytes = vec![0; 4096];
-    let read = read_on(stream, &mut bytes).expect("an answer");
+    let read = read_retrying(stream, &mut bytes).expect("an answer");
     String::from_utf8_lossy(&bytes[..read]).into_owned()
 }
 
-/// Reads what comes until the other side closes.
+/// Reads until the other side closes the connection.
 #[track_caller]
 pub fn read_to_end(stream: &mut TcpStream) -> String {
     let mut bytes = Vec::new();
     match stream.read_to_end(&mut bytes) {
         Ok(_) => {}
-        // The other side closed with bytes of ours unread.
+        // A reset means that the other side closed before reading all of our bytes.
         Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => {}
         Err(error) => panic!("got {:?}, then {error}", String::from_utf8_lossy(&bytes)),
     }
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// One HTTP request on a connection of its own: status and body, or `None` when nobody answers.
+/// Sends a GET request on a new connection. Returns the status and body, or `None` if there is no
+/// response.
 pub fn http(port: u16, path: &str) -> Option<(u16, String)> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
-    stream.set_read_timeout(Some(PATIENCE)).ok()?;
+    stream.set_read_timeout(Some(TIMEOUT)).ok()?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).ok()?;
     let mut answer = String::new();
@@ -936,7 +973,7 @@ pub fn http(port: u16, path: &str) -> Option<(u16, String)> {
     Some((status, body.to_owned()))
 }
 
-/// What `/health` answers.
+/// Returns the HTTP status of `/health`, or `None` if there is no response.
 pub fn health(port: u16) -> Option<u16> {
     http(port, "/health").map(|(status, _)| status)
 }

@@ -1,12 +1,11 @@
-//! Keys over HTTP, and whether `/openapi.json` tells the truth: every response of every test is held against
-//! it.
+//! Tests of the HTTP key-value API. Responses are also validated against `/openapi.json`.
 
-use crate::harness::{Cluster, PATIENCE, dial, eventually, read_to_end};
+use crate::harness::{Cluster, TIMEOUT, dial, eventually, read_to_end};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 
-/// Tables 2 and 4 take writes at every node.
+/// The test tables. Tables 2 and 4 are eventual, so every node accepts their writes.
 const TABLES: &str = "tables:
   - { index: 2, name: carts, mode: eventual, replicas: 3, durability: none }
   - { index: 3, name: pages }
@@ -17,16 +16,16 @@ limits: { value: 1MiB }
 
 const CONTEXT: &str = "quorate-context";
 
-/// A response.
+/// An HTTP response.
 #[derive(Debug)]
-pub struct Answer {
+pub struct HttpReply {
     pub status: u16,
-    /// By their names in lower case.
+    /// The headers, keyed by lower-case name.
     headers: BTreeMap<String, String>,
     body: Vec<u8>,
 }
 
-impl Answer {
+impl HttpReply {
     fn text(&self) -> &str {
         std::str::from_utf8(&self.body).expect("text")
     }
@@ -41,21 +40,27 @@ impl Answer {
     }
 }
 
-/// One request on a connection of its own.
-fn request(port: u16, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
+/// Sends one request on a new connection and returns the response.
+fn request(
+    port: u16,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: &[u8],
+) -> HttpReply {
     let mut stream = dial(port);
     let mut head = format!("{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n");
     head += &format!("content-length: {}\r\n", body.len());
     headers.iter().for_each(|(name, value)| head += &format!("{name}: {value}\r\n"));
     stream.write_all(format!("{head}\r\n").as_bytes()).expect("a head is taken");
-    // It may be answered before all of it is taken.
+    // The server may respond and close before it has read the whole body.
     let _ = stream.write_all(body);
     let mut bytes = Vec::new();
     let _ = stream.read_to_end(&mut bytes);
-    read_answer(&bytes)
+    parse_response(&bytes)
 }
 
-fn read_answer(bytes: &[u8]) -> Answer {
+fn parse_response(bytes: &[u8]) -> HttpReply {
     let end = bytes.windows(4).position(|four| four == b"\r\n\r\n").expect("a head");
     let head = std::str::from_utf8(&bytes[..end]).expect("text");
     let mut lines = head.lines();
@@ -64,14 +69,14 @@ fn read_answer(bytes: &[u8]) -> Answer {
         let (name, value) = line.split_once(':').expect("a header");
         (name.to_ascii_lowercase(), value.trim().to_owned())
     };
-    Answer {
+    HttpReply {
         status: status.parse().expect("a number"),
         headers: lines.map(header).collect(),
         body: bytes[end + 4..].to_vec(),
     }
 }
 
-/// The API of a server, and how it describes itself.
+/// A client for a server's HTTP API, with the server's OpenAPI document.
 pub struct Api {
     port: u16,
     pub description: Value,
@@ -87,9 +92,15 @@ impl Api {
         Api { port, description }
     }
 
-    /// A request whose response has to be of a form that is described.
+    /// Sends a request and asserts that the response conforms to the OpenAPI document.
     #[track_caller]
-    pub fn ask(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
+    pub fn send(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> HttpReply {
         let answer = request(self.port, method, path, headers, body);
         let path = path.split('?').next().unwrap_or_default();
         let paths = self.description["paths"].as_object().expect("paths");
@@ -111,16 +122,16 @@ impl Api {
         answer
     }
 
-    fn get(&self, path: &str) -> Answer {
-        self.ask("GET", path, &[], b"")
+    fn get(&self, path: &str) -> HttpReply {
+        self.send("GET", path, &[], b"")
     }
 
     #[track_caller]
     fn put(&self, path: &str, value: &str) {
-        assert_eq!(self.ask("PUT", path, &[], value.as_bytes()).status, 204);
+        assert_eq!(self.send("PUT", path, &[], value.as_bytes()).status, 204);
     }
 
-    /// What stands where a reference points, or the value itself.
+    /// Returns the target of a `$ref`, or `value` itself if it is not a reference.
     fn resolve<'a>(&'a self, value: &'a Value) -> &'a Value {
         match value["$ref"].as_str().and_then(|reference| reference.strip_prefix('#')) {
             Some(place) => self.description.pointer(place).expect("what is referred to"),
@@ -128,7 +139,8 @@ impl Api {
         }
     }
 
-    /// The part of a value that is not as its schema says; of the schema's words those that are used.
+    /// Validates `value` against `schema` and returns a description of the first mismatch. Supports
+    /// only the schema keywords that the documents use.
     fn mismatch(&self, schema: &Value, value: &Value) -> Option<String> {
         let schema = self.resolve(schema);
         if let Some(any) = schema["anyOf"].as_array() {
@@ -167,7 +179,7 @@ impl Api {
     }
 }
 
-/// Whether a path is of a described form.
+/// Returns whether `path` matches the OpenAPI path template `form`.
 pub fn fits(form: &str, path: &str) -> bool {
     let (form, path): (Vec<_>, Vec<_>) = (form.split('/').collect(), path.split('/').collect());
     let fits = |(form, path): (&&str, &&str)| form == path || form.starts_with('{');
@@ -175,7 +187,7 @@ pub fn fits(form: &str, path: &str) -> bool {
 }
 
 #[test]
-fn what_is_described_is_served_and_nothing_else() {
+fn routes_match_the_openapi_document() {
     let cluster = Cluster::start_in_memory_with(TABLES);
     let api = Api::of(&cluster, 2);
     assert_eq!(api.get("/put?key=user:7&value=Ada").status, 200);
@@ -187,7 +199,7 @@ fn what_is_described_is_served_and_nothing_else() {
             let name = format!("{{{}}}", parameter["name"].as_str().expect("a name"));
             example = example.replace(&name, parameter["example"].as_str().expect("an example"));
         }
-        // In this order there is something to get.
+        // Write first and delete last, so that the GET finds a value.
         let methods = ["put", "post", "get", "delete"];
         let described = methods.into_iter().filter(|method| item[method].is_object());
         for method in described.clone() {
@@ -206,7 +218,7 @@ fn what_is_described_is_served_and_nothing_else() {
             let body = body.map_or("", |body| body["example"].as_str().expect("an example"));
             let headers = kind.map(|kind| ("content-type", kind.as_str()));
             let method = method.to_ascii_uppercase();
-            let answer = api.ask(&method, &path, headers.as_slice(), body.as_bytes());
+            let answer = api.send(&method, &path, headers.as_slice(), body.as_bytes());
             assert!((200..300).contains(&answer.status), "{method} {path}: {answer:?}");
             asked += 1;
         }
@@ -224,11 +236,11 @@ fn what_is_described_is_served_and_nothing_else() {
 }
 
 #[test]
-fn a_strong_table_has_one_value_a_key() {
+fn strong_table_has_one_value_per_key() {
     let cluster = Cluster::start_in_memory_with(TABLES);
     let (one, three) = (Api::of(&cluster, 1), Api::of(&cluster, 3));
     let mut client = cluster.connect(2);
-    // On whichever node a key is.
+    // Test a key on each node.
     for key in cluster.keys_everywhere("web", 1) {
         let path = format!("/tables/0/keys/{key}");
         assert_eq!(one.get(&path).status, 404);
@@ -236,43 +248,43 @@ fn a_strong_table_has_one_value_a_key() {
         let answer = three.get(&path);
         assert_eq!((answer.status, answer.text()), (200, "Ada"));
         assert_eq!(answer.header(CONTEXT), "");
-        assert_eq!(client.say(&format!("GET {key}")), "\"Ada\"");
-        assert_eq!(three.ask("DELETE", &path, &[], b"").status, 204);
-        assert_eq!(three.ask("DELETE", &path, &[], b"").status, 204);
+        assert_eq!(client.call(&format!("GET {key}")), "\"Ada\"");
+        assert_eq!(three.send("DELETE", &path, &[], b"").status, 204);
+        assert_eq!(three.send("DELETE", &path, &[], b"").status, 204);
         assert_eq!(one.get(&path).status, 404);
     }
 
     one.put("/tables/pages/keys/brief?ttl=100", "");
-    assert_eq!(client.say("SELECT 3"), "OK");
-    assert_eq!(client.say("TTL brief"), "100");
+    assert_eq!(client.call("SELECT 3"), "OK");
+    assert_eq!(client.call("TTL brief"), "100");
     assert_eq!(one.get("/tables/3/keys/brief").body, b"");
 
-    // Any bytes, in keys and in values.
+    // Keys and values can contain arbitrary bytes.
     let value: Vec<u8> = (0..=255).collect();
     let path = "/tables/0/keys/a%2Fb%00%ff%20+%25";
-    assert_eq!(one.ask("PUT", path, &[], &value).status, 204);
+    assert_eq!(one.send("PUT", path, &[], &value).status, 204);
     assert_eq!(three.get(path).body, value);
-    assert_eq!(client.say("SELECT 0"), "OK");
-    assert_eq!(client.say("KEYS a*"), r#"["a/b\x00\xff +%"]"#);
+    assert_eq!(client.call("SELECT 0"), "OK");
+    assert_eq!(client.call("KEYS a*"), r#"["a/b\x00\xff +%"]"#);
 
-    // The two for a browser's address line.
+    // `/get` and `/put` are the two endpoints for use from a browser's address bar.
     assert_eq!(one.get("/get?key=greeting").status, 404);
     assert_eq!(one.get("/put?key=greeting&value=good+day%21").text(), "OK");
     assert_eq!(three.get("/get?key=greeting").text(), "good day!");
-    assert_eq!(three.ask("POST", "/put?key=greeting&value=hi", &[], b"").text(), "OK");
+    assert_eq!(three.send("POST", "/put?key=greeting&value=hi", &[], b"").text(), "OK");
     assert_eq!(one.get("/tables/pages/keys/greeting").text(), "hi");
-    assert_eq!(three.ask("POST", "/put?key=greeting", &[], b"value=h%C3%A9").text(), "OK");
+    assert_eq!(three.send("POST", "/put?key=greeting", &[], b"value=h%C3%A9").text(), "OK");
     assert_eq!(one.get("/get?key=greeting").text(), "h\u{e9}");
 }
 
 #[test]
-fn values_written_at_the_same_time_are_all_shown_and_replaced() {
+fn concurrent_siblings_are_all_returned_and_replaced() {
     let cluster = Cluster::start_in_memory_with(TABLES);
     let api = Api::of(&cluster, 1);
     let path = "/tables/carts/keys/7";
-    // Who has seen nothing replaces nothing.
+    // A write with an empty context replaces no value.
     for value in ["milk", "bread"] {
-        let answer = api.ask("PUT", path, &[(CONTEXT, "")], value.as_bytes());
+        let answer = api.send("PUT", path, &[(CONTEXT, "")], value.as_bytes());
         assert_eq!(answer.status, 204, "{answer:?}");
     }
     let both = api.get(path);
@@ -285,55 +297,56 @@ fn values_written_at_the_same_time_are_all_shown_and_replaced() {
     let expected = expected.map(|(text, base64)| json!({ "base64": base64, "text": text }));
     assert_eq!(values, expected.iter().map(Value::to_string).collect());
 
-    let parts = api.ask("GET", path, &[("accept", "multipart/mixed")], b"");
+    let parts = api.send("GET", path, &[("accept", "multipart/mixed")], b"");
     let boundary = parts.header("content-type").split("boundary=").nth(1).expect("a boundary");
     let parts: Vec<&str> = parts.text().split(&format!("--{boundary}")).collect();
     assert_eq!((parts.len(), parts[0], parts[3]), (4, "", "--\r\n"));
     let values = parts[1..3].iter().map(|part| part.split("\r\n\r\n").nth(1).expect("a body"));
     assert_eq!(values.collect::<BTreeSet<_>>(), BTreeSet::from(["bread\r\n", "milk\r\n"]));
 
-    // One that the context has not seen stays.
-    assert_eq!(api.ask("PUT", path, &[(CONTEXT, "")], b"eggs").status, 204);
-    assert_eq!(api.ask("PUT", path, &[(CONTEXT, context)], b"milk, bread").status, 204);
+    // A sibling that the context does not cover is kept.
+    assert_eq!(api.send("PUT", path, &[(CONTEXT, "")], b"eggs").status, 204);
+    assert_eq!(api.send("PUT", path, &[(CONTEXT, context)], b"milk, bread").status, 204);
     assert_eq!(api.get(path).json()["values"].as_array().map(Vec::len), Some(2));
     let context = api.get(path).header(CONTEXT).to_owned();
-    assert_eq!(api.ask("DELETE", path, &[(CONTEXT, &context)], b"").status, 204);
+    assert_eq!(api.send("DELETE", path, &[(CONTEXT, &context)], b"").status, 204);
     let gone = api.get(path);
     assert_eq!(gone.status, 404);
     assert_ne!(gone.header(CONTEXT), "", "a deleted key has been seen");
 
-    // A write can wait until it has reached other copies, and a read look at them.
-    let answer = api.ask("PUT", &format!("{path}?write=3"), &[(CONTEXT, "")], b"tea");
+    // Writes and reads can specify a quorum.
+    let answer = api.send("PUT", &format!("{path}?write=3"), &[(CONTEXT, "")], b"tea");
     assert_eq!(answer.status, 204, "{answer:?}");
     assert_eq!(api.get(&format!("{path}?read=3")).text(), "tea");
 
-    // Values that merge are one.
+    // A CRDT has a single merged value.
     api.put("/tables/likes/keys/7", "5");
     let mut client = cluster.connect(1);
-    assert_eq!((client.say("SELECT 4"), client.say("INCR 7")), ("OK".into(), "6".into()));
+    assert_eq!((client.call("SELECT 4"), client.call("INCR 7")), ("OK".into(), "6".into()));
     assert_eq!(api.get("/tables/likes/keys/7").text(), "6");
 
-    // Without a context it is an ordinary write, and every node hears of it.
+    // A write without a context is an ordinary write, and is replicated to every node.
     api.put(path, "jam");
     for id in cluster.ids() {
         let api = Api::of(&cluster, id);
-        eventually("every copy has it", PATIENCE, || {
+        eventually("every copy has it", TIMEOUT, || {
             let answer = api.get(path);
             (answer.status == 200 && answer.text() == "jam").then_some(())
         });
     }
 }
 
-/// The status, the request with its headers, and a part of the error.
-type Refused<'a> = (u16, &'a str, &'a str, &'a [(&'a str, &'a str)], &'a str);
+/// An error case: the expected status, the method, path and headers, and a substring of the
+/// expected error.
+type ErrorCase<'a> = (u16, &'a str, &'a str, &'a [(&'a str, &'a str)], &'a str);
 
 #[test]
-fn what_cannot_be_done_is_said() {
+fn invalid_requests_get_descriptive_errors() {
     let cluster = Cluster::start_in_memory_with(TABLES);
     let api = Api::of(&cluster, 1);
     let mut client = cluster.connect(1);
-    assert_eq!(client.say("RPUSH list a"), "1");
-    let cases: [Refused<'_>; 22] = [
+    assert_eq!(client.call("RPUSH list a"), "1");
+    let cases: [ErrorCase<'_>; 22] = [
         (409, "GET", "/tables/0/keys/list", &[], "WRONGTYPE"),
         (404, "GET", "/tables/cart/keys/x", &[], "they are 0 to 15, carts, pages, likes"),
         (404, "PUT", "/tables/16/keys/x", &[], "there is no table"),
@@ -358,33 +371,33 @@ fn what_cannot_be_done_is_said() {
         (400, "POST", "/put?key=k", &[], "/put?key=K&value=V"),
     ];
     for (status, method, path, headers, why) in cases {
-        let answer = api.ask(method, path, headers, b"");
+        let answer = api.send(method, path, headers, b"");
         assert_eq!(answer.status, status, "{method} {path}: {answer:?}");
         let error = answer.json()["error"].as_str().expect("text").to_owned();
         assert!(error.contains(why), "{method} {path}: {error}");
     }
     let own = [("sec-fetch-site", "none"), ("referer", "http://localhost/page")];
     for header in own {
-        assert_eq!(api.ask("GET", "/put?key=k&value=v", &[header], b"").status, 200);
+        assert_eq!(api.send("GET", "/put?key=k&value=v", &[header], b"").status, 200);
     }
     let long = format!("/tables/0/keys/{}", "k".repeat(65_000));
     api.put(&long, "the longest path");
 
-    assert_eq!(client.say("CONFIG SET maxmemory 1"), "OK");
+    assert_eq!(client.call("CONFIG SET maxmemory 1"), "OK");
     let key = cluster.key_on(1, "full");
-    assert_eq!(api.ask("PUT", &format!("/tables/0/keys/{key}"), &[], b"x").status, 507);
+    assert_eq!(api.send("PUT", &format!("/tables/0/keys/{key}"), &[], b"x").status, 507);
     assert_eq!(api.get(&format!("/tables/0/keys/{key}")).status, 404);
 }
 
 #[test]
-fn a_value_that_is_too_long_takes_no_memory() {
+fn oversized_value_is_rejected_without_buffering() {
     let mut cluster = Cluster::start_in_memory_with(TABLES);
     let api = Api::of(&cluster, 1);
     let path = "/tables/0/keys/long";
-    assert_eq!(api.ask("PUT", path, &[], &vec![b'x'; 1 << 20]).status, 204);
+    assert_eq!(api.send("PUT", path, &[], &vec![b'x'; 1 << 20]).status, 204);
     let before = cluster.process(1).peak_memory();
 
-    // One that says so is refused before it is sent.
+    // A body with an oversized `content-length` is rejected before it is sent.
     let head = format!("PUT {path} HTTP/1.1\r\nhost: x\r\n");
     let mut stream = dial(api.port);
     let length = "content-length: 1000000000000\r\nconnection: close\r\n\r\n";
@@ -392,7 +405,7 @@ fn a_value_that_is_too_long_takes_no_memory() {
     let answer = read_to_end(&mut stream);
     assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
 
-    // One that does not is refused once it is too long.
+    // A chunked body is rejected as soon as it exceeds the limit.
     let mut stream = dial(api.port);
     let chunked = "transfer-encoding: chunked\r\n\r\n";
     stream.write_all(format!("{head}{chunked}").as_bytes()).expect("a head is taken");
@@ -405,27 +418,27 @@ fn a_value_that_is_too_long_takes_no_memory() {
     assert_eq!(api.get(path).body.len(), 1 << 20, "the old value is still there");
 }
 
-/// What comes over HTTP is counted, held back and refused as any other command is.
+/// HTTP requests are counted, paused and rejected like any other client command.
 #[test]
-fn a_request_is_a_command_of_a_client() {
+fn http_request_is_treated_as_a_client_command() {
     let more = TABLES.replace("value: 1MiB", "value: 1MiB, failover_wait: 200ms");
     let mut cluster = Cluster::start_in_memory_with(&more);
     let api = Api::of(&cluster, 1);
     let mut client = cluster.connect(1);
     api.put("/tables/0/keys/x?ttl=9", "1");
-    let counted = client.say("INFO commandstats");
+    let counted = client.call("INFO commandstats");
     assert!(counted.contains("cmdstat_setex:calls=1,"), "{counted}");
 
-    assert_eq!(client.say("CLIENT PAUSE 60000 WRITE"), "OK");
+    assert_eq!(client.call("CLIENT PAUSE 60000 WRITE"), "OK");
     let path = "/tables/0/keys/paused";
     assert_eq!(api.get(path).status, 404, "reads go on");
     std::thread::scope(|scope| {
         let put = scope.spawn(|| api.put(path, "late"));
-        eventually("the write is held back", PATIENCE, || {
-            client.say("INFO clients").contains("blocked_clients:1").then_some(())
+        eventually("the write is held back", TIMEOUT, || {
+            client.call("INFO clients").contains("blocked_clients:1").then_some(())
         });
         assert_eq!(api.get(path).status, 404);
-        assert_eq!(client.say("CLIENT UNPAUSE"), "OK");
+        assert_eq!(client.call("CLIENT UNPAUSE"), "OK");
         put.join().expect("it goes on");
     });
     assert_eq!(api.get(path).text(), "late");
@@ -434,7 +447,7 @@ fn a_request_is_a_command_of_a_client() {
     cluster.kill(2);
     api.put(&format!("/tables/0/keys/{here}"), "1");
     for method in ["GET", "PUT", "DELETE"] {
-        let answer = api.ask(method, &format!("/tables/0/keys/{away}"), &[], b"");
+        let answer = api.send(method, &format!("/tables/0/keys/{away}"), &[], b"");
         assert_eq!(answer.status, 503, "{method}: {answer:?}");
     }
     api.put("/tables/carts/keys/1", "on two sides of anything");

@@ -1,6 +1,7 @@
-//! A busy node keeps its leaderships, whatever code it is running. A hung node loses them.
+//! Tests that a busy node keeps its leaderships, regardless of the code it is running, and that a
+//! hung node loses them.
 
-use crate::harness::{Cluster, PATIENCE, StopAtEnd, dial, eventually, expect};
+use crate::harness::{Cluster, StopOnDrop, TIMEOUT, dial, eventually, expect};
 use std::io::Write;
 use std::net::TcpStream;
 use std::process::Command;
@@ -16,7 +17,7 @@ fn start() -> Cluster {
     let built = compiler.args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
     assert!(built.expect("a C compiler").success());
     for id in cluster.ids() {
-        cluster.spawn_by(id, |command| {
+        cluster.spawn_customised(id, |command| {
             command.env("LD_PRELOAD", &library);
         });
     }
@@ -37,7 +38,7 @@ fn connect_to_each_worker(cluster: &Cluster, id: u16) -> [TcpStream; 2] {
 /// Writes to every partition, and then returns the partitions' terms.
 fn terms(cluster: &Cluster) -> Vec<u64> {
     let keys = cluster.keys_everywhere("term", 20);
-    eventually("all partitions take writes", PATIENCE, || {
+    eventually("all partitions take writes", TIMEOUT, || {
         cluster.connect(1).mset_all(&keys, "x").ok()
     });
     let status = cluster.status(1).expect("a status");
@@ -62,7 +63,7 @@ fn forwarded_commands_run_between_long_computations() {
     let keys = cluster.keys_on(2, "forwarded", 2);
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let _stop = StopAtEnd(&stop);
+        let _stop = StopOnDrop(&stop);
         let (spun, spinning) = channel();
         for mut stream in connect_to_each_worker(&cluster, 2) {
             let (stop, spun) = (&stop, spun.clone());
@@ -76,7 +77,7 @@ fn forwarded_commands_run_between_long_computations() {
         }
         assert_eq!(spinning.iter().take(2).count(), 2);
         let mut client = cluster.connect(1);
-        keys.iter().for_each(|key| assert_eq!(client.say(&format!("GET {key}")), "nil"));
+        keys.iter().for_each(|key| assert_eq!(client.call(&format!("GET {key}")), "nil"));
     });
 }
 
@@ -85,7 +86,7 @@ fn a_large_value_on_slow_disks_deposes_no_leader() {
     let cluster = start();
     let before = terms(&cluster);
     let (key, value) = (cluster.key_led_by(2, "large"), "v".repeat(24 << 20));
-    assert_eq!(cluster.connect(1).say(&format!("SET {key} {value}")), "OK");
+    assert_eq!(cluster.connect(1).call(&format!("SET {key} {value}")), "OK");
     assert_eq!(terms(&cluster), before);
 }
 
@@ -97,8 +98,8 @@ fn a_node_whose_workers_hang_is_replaced() {
     streams.iter_mut().for_each(|stream| stream.write_all(b"ECHO hang\r\n").unwrap());
     cluster.wait_log(1, &["node 2 does not answer"]);
     let mut client = cluster.connect(1);
-    eventually("another node takes the write", PATIENCE, || {
-        (client.say(&format!("SET {key} x")) == "OK").then_some(())
+    eventually("another node takes the write", TIMEOUT, || {
+        (client.call(&format!("SET {key} x")) == "OK").then_some(())
     });
 }
 
@@ -107,7 +108,7 @@ fn a_node_exits_when_one_worker_stays_blocked() {
     let mut cluster = start();
     let [_, mut stream] = connect_to_each_worker(&cluster, 2);
     stream.write_all(b"ECHO hang\r\n").unwrap();
-    let status = eventually("node 2 exits", 2 * PATIENCE, || cluster.process(2).ended());
+    let status = eventually("node 2 exits", 2 * TIMEOUT, || cluster.process(2).exit_status());
     assert!(!status.success());
     cluster.wait_log(2, &["worker thread", "has been blocked"]);
 }
@@ -123,7 +124,7 @@ fn a_write_on_a_hung_disk_gets_a_reply_even_without_a_successor() {
     let mut client = dial(cluster.ports(1).client);
     client.write_all(format!("SET {key} x\r\n").as_bytes()).unwrap();
     cluster.wait_log(2, &["has waited for the disk", "election_timeout"]);
-    eventually("node 2 exits", 3 * PATIENCE, || cluster.process(2).ended());
+    eventually("node 2 exits", 3 * TIMEOUT, || cluster.process(2).exit_status());
     expect(&mut client, "-UNKNOWN");
 }
 
@@ -134,6 +135,6 @@ fn sigterm_stops_a_node_that_runs_an_endless_command() {
     stream.write_all(b"ECHO loop\r\n").unwrap();
     cluster.wait_log(2, &["it is running a long command"]);
     cluster.process(2).signal("TERM");
-    eventually("node 2 exits", 3 * PATIENCE, || cluster.process(2).ended());
+    eventually("node 2 exits", 3 * TIMEOUT, || cluster.process(2).exit_status());
     cluster.wait_log(2, &["has delayed the shutdown"]);
 }

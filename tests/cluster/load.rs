@@ -1,58 +1,58 @@
-//! Writers and readers on all nodes, and what must hold of what they see.
+//! A workload of writers and readers on all nodes that checks atomicity and ordering.
 //!
-//! Every writer sets all keys to one value by MSET; every reader gets the keys by MGET. Whatever
-//! the interleaving, strict serialisability allows only two things to be seen: one value in all
-//! keys, and the values of one writer in the order in which it wrote them.
+//! Each writer sets all keys to one value with `MSET`, and each reader fetches them with `MGET`.
+//! Under any interleaving, strict serialisability requires two things: all keys have the same
+//! value, and a reader sees each writer's values in the order in which they were written.
 
-use crate::harness::{Client, Cluster, Protocol, StopAtEnd, show};
+use crate::harness::{Client, Cluster, Protocol, StopOnDrop, show};
 use redis::{RedisError, RedisResult};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{Scope, ScopedJoinHandle};
 use std::time::Duration;
 
-/// How a write or a read may fail while nodes fail: everything else is a bug.
-pub const EXCUSES: [&str; 4] = ["CLUSTERDOWN", "UNKNOWN", "TRYAGAIN", "LOADING"];
+/// The error codes that are allowed while nodes fail. Any other code indicates a bug.
+pub const TOLERATED_ERRORS: [&str; 4] = ["CLUSTERDOWN", "UNKNOWN", "TRYAGAIN", "LOADING"];
 
-/// What the load is told and tells while it runs.
+/// The stop flag and progress counters of a running workload.
 #[derive(Default)]
 pub struct Progress {
     stop: AtomicBool,
-    /// MSETs that were answered with OK.
+    /// The number of `MSET`s that returned `OK`.
     pub writes: AtomicU64,
-    /// MGETs that were answered, and found whole.
+    /// The number of `MGET`s that succeeded and passed the consistency check.
     pub checks: AtomicU64,
 }
 
 impl Progress {
-    fn goes_on(&self) -> bool {
+    fn is_running(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
     }
 
-    /// Writes and checks so far, to wait for more of both.
+    /// Returns the numbers of writes and of checks so far.
     pub fn count(&self) -> (u64, u64) {
         (self.writes.load(Ordering::Relaxed), self.checks.load(Ordering::Relaxed))
     }
 }
 
-/// What went wrong and is none of the [`EXCUSES`].
-pub type Complaints = Vec<String>;
+/// Descriptions of failed checks and of errors that are not in [`EXCUSES`].
+pub type Violations = Vec<String>;
 
-/// A load over one set of keys.
+/// A workload on one set of keys.
 #[derive(Clone, Copy)]
 pub struct Load<'a> {
     pub progress: &'a Progress,
-    /// What the writers set.
+    /// The keys that the writers set.
     pub written: &'a [String],
-    /// What the readers get: keys among those written.
+    /// The keys that the readers fetch, a subset of the written keys.
     pub read: &'a [String],
-    /// The node whose connections may break, because the test kills it.
-    pub mortal: Option<u16>,
+    /// The node that the test kills. Broken connections to this node are not errors.
+    pub victim: Option<u16>,
 }
 
 impl<'a> Load<'a> {
-    /// Starts one writer and one reader for every node, which stop at the latest when what is
-    /// returned is dropped.
+    /// Starts one writer and one reader per node. They stop at the latest when the returned handle
+    /// is dropped.
     pub fn start<'scope>(
         self,
         scope: &'scope Scope<'scope, '_>,
@@ -67,65 +67,66 @@ impl<'a> Load<'a> {
             threads.push(scope.spawn(move || self.write(node, port)));
             threads.push(scope.spawn(move || self.check(node, port)));
         }
-        Running { threads, stop: StopAtEnd(&self.progress.stop) }
+        Running { threads, stop: StopOnDrop(&self.progress.stop) }
     }
 
-    fn write(self, node: u16, port: u16) -> Complaints {
-        let mut complaints = Vec::new();
+    fn write(self, node: u16, port: u16) -> Violations {
+        let mut violations = Vec::new();
         let mut client = None;
         for n in 1.. {
-            if !self.progress.goes_on() {
+            if !self.progress.is_running() {
                 break;
             }
             let value = format!("{node}-{n}");
-            match with(&mut client, port, |client| client.mset_all(self.written, &value)) {
+            match with_connection(&mut client, port, |client| client.mset_all(self.written, &value))
+            {
                 Ok(()) => drop(self.progress.writes.fetch_add(1, Ordering::Relaxed)),
-                Err(error) => self.judge(node, "MSET", error, &mut client, &mut complaints),
+                Err(error) => self.handle_error(node, "MSET", error, &mut client, &mut violations),
             }
         }
-        complaints
+        violations
     }
 
-    fn check(self, node: u16, port: u16) -> Complaints {
-        let mut complaints = Vec::new();
+    fn check(self, node: u16, port: u16) -> Violations {
+        let mut violations = Vec::new();
         let mut client = None;
         let mut newest = BTreeMap::new();
-        while self.progress.goes_on() {
-            match with(&mut client, port, |client| client.mget(self.read)) {
-                Ok(values) => match whole(&values, &mut newest) {
+        while self.progress.is_running() {
+            match with_connection(&mut client, port, |client| client.mget(self.read)) {
+                Ok(values) => match check_consistent(&values, &mut newest) {
                     Ok(()) => drop(self.progress.checks.fetch_add(1, Ordering::Relaxed)),
-                    Err(complaint) => complaints.push(format!("through node {node}: {complaint}")),
+                    Err(violation) => violations.push(format!("through node {node}: {violation}")),
                 },
-                Err(error) => self.judge(node, "MGET", error, &mut client, &mut complaints),
+                Err(error) => self.handle_error(node, "MGET", error, &mut client, &mut violations),
             }
         }
-        complaints
+        violations
     }
 
-    fn judge(
+    fn handle_error(
         self,
         node: u16,
         command: &str,
         error: RedisError,
         client: &mut Option<Client>,
-        complaints: &mut Complaints,
+        violations: &mut Violations,
     ) {
-        if error.code().is_some_and(|code| EXCUSES.contains(&code)) {
+        if error.code().is_some_and(|code| TOLERATED_ERRORS.contains(&code)) {
             return;
         }
-        if self.mortal == Some(node) && error.code().is_none() {
-            // The connection went with the node; there will be another when it is back.
+        if self.victim == Some(node) && error.code().is_none() {
+            // The node was killed. Reconnect once it has restarted.
             *client = None;
             std::thread::sleep(Duration::from_millis(10));
             return;
         }
-        complaints.push(format!("{command} through node {node}: {}", show(&Err(error))));
+        violations.push(format!("{command} through node {node}: {}", show(&Err(error))));
         *client = None;
     }
 }
 
-/// Runs a command on a connection that is made when there is none.
-fn with<T>(
+/// Runs a command, connecting first if there is no connection.
+fn with_connection<T>(
     client: &mut Option<Client>,
     port: u16,
     run: impl FnOnce(&mut Client) -> RedisResult<T>,
@@ -136,8 +137,12 @@ fn with<T>(
     run(client.as_mut().expect("it was just made"))
 }
 
-/// Whether all values are one, and no older than what this reader saw of its writer before.
-fn whole(values: &[Option<String>], newest: &mut BTreeMap<u16, u64>) -> Result<(), String> {
+/// Checks that all values are equal, and not older than the last value that this reader saw from
+/// the same writer.
+fn check_consistent(
+    values: &[Option<String>],
+    newest: &mut BTreeMap<u16, u64>,
+) -> Result<(), String> {
     if values.windows(2).any(|pair| pair[0] != pair[1]) {
         return Err(format!("mixed values {values:?}"));
     }
@@ -152,36 +157,36 @@ fn whole(values: &[Option<String>], newest: &mut BTreeMap<u16, u64>) -> Result<(
     Ok(())
 }
 
-/// The threads of a load.
+/// A handle to the threads of a running workload.
 pub struct Running<'scope, 'a> {
-    threads: Vec<ScopedJoinHandle<'scope, Complaints>>,
-    stop: StopAtEnd<'a>,
+    threads: Vec<ScopedJoinHandle<'scope, Violations>>,
+    stop: StopOnDrop<'a>,
 }
 
 impl Running<'_, '_> {
-    /// Whether one of them has ended though nobody stopped it.
+    /// Returns whether a thread has exited before the workload was stopped.
     pub fn has_failed(&self) -> bool {
         self.threads.iter().any(|thread| thread.is_finished())
     }
 
-    /// Lets writers and readers finish what they are at, and fails the test with what they
-    /// complain of.
+    /// Stops the writers and readers after their current commands, and fails the test if any of
+    /// them found a violation.
     #[track_caller]
-    pub fn settle(self) {
+    pub fn finish(self) {
         drop(self.stop);
         let joined = self.threads.into_iter().map(|thread| thread.join().expect("a load thread"));
-        let complaints: Vec<String> = joined.flatten().collect();
-        let first = &complaints[..complaints.len().min(10)];
-        assert!(complaints.is_empty(), "{} complaints, such as {first:#?}", complaints.len());
+        let violations: Vec<String> = joined.flatten().collect();
+        let first = &violations[..violations.len().min(10)];
+        assert!(violations.is_empty(), "{} complaints, such as {first:#?}", violations.len());
     }
 }
 
 #[test]
-fn threads_end_with_the_test_that_fails_beside_them() {
+fn background_threads_stop_when_the_test_panics() {
     let stop = AtomicBool::new(false);
     let outcome = std::panic::catch_unwind(|| {
         std::thread::scope(|scope| {
-            let _at_end = StopAtEnd(&stop);
+            let _at_end = StopOnDrop(&stop);
             scope.spawn(|| {
                 while !stop.load(Ordering::Relaxed) {
                     std::thread::yield_now();
@@ -194,13 +199,13 @@ fn threads_end_with_the_test_that_fails_beside_them() {
 }
 
 #[test]
-fn the_checker_sees_mixed_and_stale_values() {
+fn checker_detects_mixed_and_stale_values() {
     let value = |text: &str| Some(text.to_owned());
     let mut newest = BTreeMap::new();
-    assert!(whole(&[None, None], &mut newest).is_ok());
-    assert!(whole(&[value("1-5"), value("1-5")], &mut newest).is_ok());
-    assert!(whole(&[value("1-5"), value("2-1")], &mut newest).is_err());
-    assert!(whole(&[value("1-5"), None], &mut newest).is_err());
-    assert!(whole(&[value("2-9"), value("2-9")], &mut newest).is_ok());
-    assert!(whole(&[value("1-4"), value("1-4")], &mut newest).is_err());
+    assert!(check_consistent(&[None, None], &mut newest).is_ok());
+    assert!(check_consistent(&[value("1-5"), value("1-5")], &mut newest).is_ok());
+    assert!(check_consistent(&[value("1-5"), value("2-1")], &mut newest).is_err());
+    assert!(check_consistent(&[value("1-5"), None], &mut newest).is_err());
+    assert!(check_consistent(&[value("2-9"), value("2-9")], &mut newest).is_ok());
+    assert!(check_consistent(&[value("1-4"), value("1-4")], &mut newest).is_err());
 }

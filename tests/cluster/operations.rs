@@ -1,6 +1,6 @@
-//! What an operator sees and does: `--role admin`, `/status`, `INFO`, `CLUSTER`.
+//! Tests of the operator interfaces: `--role admin`, `/status`, `INFO` and `CLUSTER`.
 
-use crate::harness::{Client, Cluster, PATIENCE, Process, StopAtEnd, eventually, http, run};
+use crate::harness::{Client, Cluster, Process, StopOnDrop, TIMEOUT, eventually, http, run};
 use redis::Value;
 use serde_json::Value as Json;
 use std::fs::{self, File};
@@ -8,7 +8,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
-/// Runs the admin role on a cluster's file.
+/// Runs the admin role with the cluster's configuration. Returns the exit code, standard output and
+/// standard error.
 pub fn admin(cluster: &Cluster, words: &[&str]) -> (Option<i32>, String, String) {
     let file = cluster.write("admin-reads.txt", "").with_file_name("cluster.yaml");
     let file = file.to_str().expect("a path in UTF-8").to_owned();
@@ -16,29 +17,30 @@ pub fn admin(cluster: &Cluster, words: &[&str]) -> (Option<i32>, String, String)
 }
 
 #[track_caller]
-pub fn done(cluster: &Cluster, words: &[&str]) -> String {
+pub fn admin_ok(cluster: &Cluster, words: &[&str]) -> String {
     let (code, out, err) = admin(cluster, words);
     assert_eq!(code, Some(0), "{words:?}: {out}{err}");
     out
 }
 
-/// A partition as its leader on `node` reports it.
-fn led(cluster: &Cluster, node: u16, partition: u16) -> Option<Json> {
+/// Returns the `/status` entry of `partition` on `node`, or `None` if the node does not lead it.
+fn leader_status(cluster: &Cluster, node: u16, partition: u16) -> Option<Json> {
     let status = cluster.status(node)?;
     let mut replicas = status["replicas"].as_array()?.iter();
     replicas.find(|one| one["id"] == partition && one["role"] == "leader").cloned()
 }
 
 #[test]
-fn the_status_tells_who_leads_and_who_lags() {
+fn status_reports_leaders_and_followers() {
     let mut cluster = Cluster::start();
     let mut client = cluster.connect(1);
-    (0..100).for_each(|n| assert_eq!(client.say(&format!("SET key{n} {n}")), "OK"));
+    (0..100).for_each(|n| assert_eq!(client.call(&format!("SET key{n} {n}")), "OK"));
 
-    let out = done(&cluster, &["status"]);
+    let out = admin_ok(&cluster, &["status"]);
     assert!(out.contains("3 nodes, 12 partitions"), "{out}");
     assert!(out.contains("3 replicas, sync"), "{out}");
-    let json: Json = serde_json::from_str(&done(&cluster, &["status", "--json"])).expect("JSON");
+    let json: Json =
+        serde_json::from_str(&admin_ok(&cluster, &["status", "--json"])).expect("JSON");
     let nodes = json["nodes"].as_array().expect("nodes");
     for node in nodes {
         let status = &node["status"];
@@ -54,7 +56,7 @@ fn the_status_tells_who_leads_and_who_lags() {
     }
 
     cluster.kill(3);
-    eventually("the status tells of the lost node", PATIENCE, || {
+    eventually("the status tells of the lost node", TIMEOUT, || {
         let (code, out, err) = admin(&cluster, &["status"]);
         (code == Some(1) && out.contains("silent") && err.contains("no answer from nodes 3"))
             .then_some(())
@@ -62,26 +64,26 @@ fn the_status_tells_who_leads_and_who_lags() {
 }
 
 #[test]
-fn a_leader_moves_when_it_is_told_to_and_stays() {
+fn transferred_leadership_stays_on_its_target() {
     let cluster = Cluster::start();
-    let from = (1..=3).find(|node| led(&cluster, *node, 0).is_some()).expect("a leader");
+    let from = (1..=3).find(|node| leader_status(&cluster, *node, 0).is_some()).expect("a leader");
     let to = from % 3 + 1;
-    let out = done(&cluster, &["transfer-leader", "0", &to.to_string()]);
+    let out = admin_ok(&cluster, &["transfer-leader", "0", &to.to_string()]);
     assert!(out.starts_with(&format!("node {to} leads partition 0")), "{out}");
-    // A wish that every node knows: nobody gives it back.
+    // Every node knows the new preferred leader, so none transfers leadership back.
     for node in cluster.ids() {
         let status = cluster.status(node).expect("a status");
         let replicas = status["replicas"].as_array().expect("replicas");
         assert_eq!(replicas[0]["preferred"], to, "at node {node}");
     }
-    assert!(led(&cluster, to, 0).is_some());
+    assert!(leader_status(&cluster, to, 0).is_some());
 
     let mut client = cluster.connect(to);
-    let refused = client.say("CLUSTER TRANSFER 0 9");
+    let refused = client.call("CLUSTER TRANSFER 0 9");
     assert_eq!(refused, "-ERR there is no node 9");
-    let refused = client.say("CLUSTER TRANSFER x 1");
+    let refused = client.call("CLUSTER TRANSFER x 1");
     assert_eq!(refused, "-ERR value is not an integer or out of range");
-    let refused = client.say("CLUSTER TRANSFER 12 1");
+    let refused = client.call("CLUSTER TRANSFER 12 1");
     assert_eq!(refused, "-ERR there is no partition 12: the last is 11");
     for (partition, node, why) in [
         ("0", "9", "there is no node 9: the nodes are 1, 2, 3"),
@@ -96,36 +98,36 @@ fn a_leader_moves_when_it_is_told_to_and_stays() {
 }
 
 #[test]
-fn clients_are_told_of_leaders_followers_and_what_is_in_force() {
+fn clients_see_topology_and_durability_settings() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);
-    eventually("the facts are there", PATIENCE, || {
-        let info = client.say("INFO persistence");
+    eventually("the facts are there", TIMEOUT, || {
+        let info = client.call("INFO persistence");
         info.contains("quorate_log_syncs:").then_some(())
     });
-    let info = client.say("INFO replication");
+    let info = client.call("INFO replication");
     assert!(info.contains("quorate_replicas:3"), "{info}");
     assert!(info.contains("quorate_partitions_held:12"), "{info}");
-    let info = client.say("INFO persistence");
+    let info = client.call("INFO persistence");
     assert!(info.contains("aof_enabled:1") && info.contains("quorate_durability:sync"), "{info}");
-    assert_eq!(client.say("WAIT 1 0"), "1");
-    assert_eq!(client.say("WAIT 2 100"), "1");
-    assert_eq!(client.say("WAITAOF 1 1 0"), "[1 1]");
+    assert_eq!(client.call("WAIT 1 0"), "1");
+    assert_eq!(client.call("WAIT 2 100"), "1");
+    assert_eq!(client.call("WAITAOF 1 1 0"), "[1 1]");
     for (words, error) in [
         ("x 0 0", "ERR value is not an integer or out of range"),
         ("2 0 0", "ERR value is out of range, value must between 0 and 1"),
         ("0 -1 0", "ERR value is out of range, must be positive"),
         ("0 0 -1", "ERR timeout is negative"),
     ] {
-        assert_eq!(client.say(&format!("WAITAOF {words}")), format!("-{error}"));
+        assert_eq!(client.call(&format!("WAITAOF {words}")), format!("-{error}"));
     }
 
-    let slots = client.say("CLUSTER SLOTS");
+    let slots = client.call("CLUSTER SLOTS");
     for node in cluster.ids() {
         let port = cluster.ports(node).client.to_string();
         assert_eq!(slots.matches(&port).count(), 3, "node {node} in every run: {slots}");
     }
-    let shards = client.say("CLUSTER SHARDS");
+    let shards = client.call("CLUSTER SHARDS");
     let roles = ["\"master\"", "\"replica\""].map(|role| shards.matches(role).count());
     assert_eq!(roles, [3, 6], "{shards}");
 }
@@ -133,9 +135,9 @@ fn clients_are_told_of_leaders_followers_and_what_is_in_force() {
 fn fill(cluster: &Cluster) {
     let mut client = cluster.connect(1);
     for n in 0..300 {
-        assert_eq!(client.say(&format!("SET key{n} value{n}")), "OK");
+        assert_eq!(client.call(&format!("SET key{n} value{n}")), "OK");
     }
-    assert_eq!(client.say("SET volatile x PX 100000000"), "OK");
+    assert_eq!(client.call("SET volatile x PX 100000000"), "OK");
     for (command, reply) in [
         ("SET raw ab", "OK"),
         ("APPEND raw c", "3"),
@@ -143,16 +145,16 @@ fn fill(cluster: &Cluster) {
         ("INCRBYFLOAT float 1.5", "\"3\""),
         ("SETRANGE long 900000 end", "900003"),
     ] {
-        assert_eq!(client.say(command), reply, "{command}");
+        assert_eq!(client.call(command), reply, "{command}");
     }
-    assert_eq!(client.say("SELECT 3"), "OK");
-    assert_eq!(client.say("SET third y"), "OK");
+    assert_eq!(client.call("SELECT 3"), "OK");
+    assert_eq!(client.call("SET third y"), "OK");
 }
 
 fn check(cluster: &Cluster) {
     let mut client = cluster.connect(1);
-    assert_eq!(client.say("DBSIZE"), "304");
-    // Values are what they were, also in how they are encoded.
+    assert_eq!(client.call("DBSIZE"), "304");
+    // Both the values and their encodings are preserved.
     for (command, reply) in [
         ("GET raw", "\"abc\""),
         ("OBJECT ENCODING raw", "\"raw\""),
@@ -162,15 +164,15 @@ fn check(cluster: &Cluster) {
         ("STRLEN long", "900003"),
         ("GETRANGE long 899998 900002", r#""\x00\x00end""#),
     ] {
-        assert_eq!(client.say(command), reply, "{command}");
+        assert_eq!(client.call(command), reply, "{command}");
     }
     for n in 0..300 {
-        assert_eq!(client.say(&format!("GET key{n}")), format!("\"value{n}\""));
+        assert_eq!(client.call(&format!("GET key{n}")), format!("\"value{n}\""));
     }
-    let left: u64 = client.say("PTTL volatile").parse().expect("milliseconds");
+    let left: u64 = client.call("PTTL volatile").parse().expect("milliseconds");
     assert!((90_000_000..=100_000_000).contains(&left), "{left}");
-    assert_eq!(client.say("SELECT 3"), "OK");
-    assert_eq!((client.say("GET third"), client.say("DBSIZE")), ("\"y\"".into(), "1".into()));
+    assert_eq!(client.call("SELECT 3"), "OK");
+    assert_eq!((client.call("GET third"), client.call("DBSIZE")), ("\"y\"".into(), "1".into()));
 }
 
 fn path(path: &Path) -> &str {
@@ -183,22 +185,22 @@ fn a_backup_fits_a_cluster_of_another_size() {
     let dir = folder.path().join("backup");
     let cluster = Cluster::start();
     fill(&cluster);
-    let out = done(&cluster, &["backup", path(&dir)]);
+    let out = admin_ok(&cluster, &["backup", path(&dir)]);
     assert!(out.starts_with("backed up 305 keys"), "{out}");
     let (code, _, err) = admin(&cluster, &["backup", path(&dir)]);
     assert!(code == Some(1) && err.contains("is not empty"), "{err}");
 
     let mut other = Cluster::new(1);
     other.start_all();
-    let out = done(&other, &["restore", path(&dir)]);
+    let out = admin_ok(&other, &["restore", path(&dir)]);
     assert!(out.starts_with("restored 305 keys"), "{out}");
     check(&other);
 
     let mut client = other.connect(1);
-    assert_eq!(client.say("SET later z"), "OK");
+    assert_eq!(client.call("SET later z"), "OK");
     let (code, _, err) = admin(&other, &["restore", path(&dir)]);
     assert!(code == Some(1) && err.contains("holds 306 keys: --force"), "{err}");
-    done(&other, &["restore", path(&dir), "--force"]);
+    admin_ok(&other, &["restore", path(&dir), "--force"]);
     check(&other);
 
     let image = dir.join("partition-0003.image");
@@ -212,12 +214,12 @@ fn a_backup_fits_a_cluster_of_another_size() {
 }
 
 #[test]
-fn snapshots_are_made_when_asked_for() {
+fn snapshots_are_made_on_request() {
     let cluster = Cluster::start();
     fill(&cluster);
-    let out = done(&cluster, &["snapshot"]);
+    let out = admin_ok(&cluster, &["snapshot"]);
     assert_eq!(out.lines().count(), 3, "{out}");
-    eventually("every replica has a snapshot", PATIENCE, || {
+    eventually("every replica has a snapshot", TIMEOUT, || {
         let made = |node: u16| {
             let files = std::fs::read_dir(cluster.data(node).join("snapshots")).into_iter();
             let names = files.flatten().flatten().map(|file| file.file_name());
@@ -228,15 +230,15 @@ fn snapshots_are_made_when_asked_for() {
 }
 
 #[test]
-fn health_names_the_partitions_that_are_out_of_reach() {
+fn health_lists_unavailable_partitions() {
     let mut cluster = Cluster::start();
     let port = cluster.ports(1).http;
     let health = || http(port, "/health").expect("an answer");
     cluster.kill(2);
-    // Whatever node 2 has led is led by others soon.
-    eventually("the majority is ready", PATIENCE, || (health().0 == 200).then_some(()));
+    // Other nodes soon take over the partitions that node 2 led.
+    eventually("the majority is ready", TIMEOUT, || (health().0 == 200).then_some(()));
     cluster.kill(3);
-    let body = eventually("nothing is served without a majority", PATIENCE, || {
+    let body = eventually("nothing is served without a majority", TIMEOUT, || {
         let (code, body) = health();
         let body: Json = serde_json::from_str(&body).expect("JSON");
         let all = body["partitions"].as_array().is_some_and(|lacking| lacking.len() == 12);
@@ -246,11 +248,11 @@ fn health_names_the_partitions_that_are_out_of_reach() {
     for lacking in body["partitions"].as_array().expect("partitions") {
         assert!(lacking["why"].as_str().is_some_and(|why| !why.is_empty()), "{lacking}");
     }
-    // As are those who ask for any of it.
+    // The cluster becomes healthy again when the nodes restart.
     cluster.start_all();
 }
 
-/// Accounts, of every node, and what is in all of them together.
+/// The number of accounts, which are spread over all nodes. `SUM` is their total balance.
 const ACCOUNTS: usize = 30;
 const SUM: i64 = 100 * ACCOUNTS as i64;
 
@@ -258,14 +260,14 @@ fn account(number: usize) -> String {
     format!("account:{number}")
 }
 
-/// Moves money between accounts by transactions over nodes until it is told to stop.
+/// Moves money between accounts in cross-node transactions until `stop` is set.
 fn transfer_money(client: &mut Client, mut number: usize, stop: &AtomicBool, moved: &AtomicU64) {
     while !stop.load(Ordering::Relaxed) {
         number = number * 7 + 11;
         let (from, to) = (account(number % ACCOUNTS), account(number / 3 % ACCOUNTS));
         let transfer =
             ["MULTI".into(), format!("DECRBY {from} 3"), format!("INCRBY {to} 3"), "EXEC".into()];
-        // A transfer whose outcome is not known moved the money or did not.
+        // A transfer with an unknown outcome is still atomic, so errors can be ignored.
         if client.try_pipeline(&transfer).is_ok_and(|replies| replies.iter().all(Result::is_ok)) {
             moved.fetch_add(1, Ordering::Relaxed);
         }
@@ -279,7 +281,7 @@ fn sum(client: &mut Client) -> i64 {
     balances.into_iter().map(|one| one.expect("an account").parse::<i64>().expect("money")).sum()
 }
 
-/// Values of so many bytes under so many keys.
+/// Writes `keys` keys, each with a value of `bytes` bytes.
 fn fill_with(cluster: &Cluster, keys: usize, bytes: usize) {
     let mut client = cluster.connect(1);
     let numbers: Vec<usize> = (0..keys).collect();
@@ -290,14 +292,15 @@ fn fill_with(cluster: &Cluster, keys: usize, bytes: usize) {
     }
 }
 
-/// More than one command may answer with, while money moves; into a cluster of another size.
+/// Backs up more data than fits in one reply while transfers run, and restores it into a cluster of
+/// a different size.
 #[test]
-fn a_backup_under_writes_is_of_one_moment() {
+fn backup_under_writes_is_consistent() {
     let cluster = Cluster::start_with("limits: { output_buffer: 1MiB }\n");
     fill_with(&cluster, 6_000, 1_000);
     let mut client = cluster.connect(2);
     for number in 0..ACCOUNTS {
-        assert_eq!(client.say(&format!("SET {} 100", account(number))), "OK");
+        assert_eq!(client.call(&format!("SET {} 100", account(number))), "OK");
     }
     let folder = tempfile::TempDir::new().expect("a temporary folder");
     let dirs = ["first", "second"].map(|name| folder.path().join(name));
@@ -307,14 +310,14 @@ fn a_backup_under_writes_is_of_one_moment() {
             let (mut client, stop, moved) = (cluster.connect(node), &stop, &moved);
             scope.spawn(move || transfer_money(&mut client, node.into(), stop, moved));
         }
-        let stop = StopAtEnd(&stop);
+        let stop = StopOnDrop(&stop);
         for dir in &dirs {
             let before = moved.load(Ordering::Relaxed);
             let (code, out, err) = admin(&cluster, &["backup", path(dir)]);
             assert_eq!(code, Some(0), "{out}{err}");
             assert!(out.starts_with("backed up 6030 keys"), "{out}");
             assert!(err.contains("backing up 6030 keys of 12 partitions"), "{err}");
-            eventually("money moves on", PATIENCE, || {
+            eventually("money moves on", TIMEOUT, || {
                 (moved.load(Ordering::Relaxed) > before).then_some(())
             });
         }
@@ -327,16 +330,17 @@ fn a_backup_under_writes_is_of_one_moment() {
     other.write("cluster.yaml", &text);
     other.start_all();
     for dir in &dirs {
-        done(&other, &["restore", path(dir), "--force"]);
+        admin_ok(&other, &["restore", path(dir), "--force"]);
         let mut client = other.connect(1);
-        assert_eq!((sum(&mut client), client.say("DBSIZE")), (SUM, "6030".into()));
-        assert_eq!(client.say("GET filler:77"), format!("\"{:01000}\"", 77));
+        assert_eq!((sum(&mut client), client.call("DBSIZE")), (SUM, "6030".into()));
+        assert_eq!(client.call("GET filler:77"), format!("\"{:01000}\"", 77));
     }
 }
 
-/// The tokens of the copies that `CLUSTER BACKUP` has begun.
+/// Sends `CLUSTER BACKUP` and returns the token of each partition's backup snapshot, or the error
+/// as text.
 fn begin_backup(client: &mut Client, name: &str) -> Result<Vec<String>, String> {
-    let begun = match client.ask(&["CLUSTER", "BACKUP", name]) {
+    let begun = match client.query(&["CLUSTER", "BACKUP", name]) {
         Ok(Value::Array(begun)) => begun,
         other => return Err(crate::harness::show(&other)),
     };
@@ -353,7 +357,7 @@ fn begin_backup(client: &mut Client, name: &str) -> Result<Vec<String>, String> 
 }
 
 #[test]
-fn a_copy_is_for_whoever_began_it_and_gone_with_its_leader() {
+fn backup_snapshot_needs_its_token_and_ends_on_leader_change() {
     const NAMES: [&str; 2] = ["00000000000000a1", "00000000000000a2"];
     let cluster = Cluster::start();
     fill(&cluster);
@@ -365,7 +369,7 @@ fn a_copy_is_for_whoever_began_it_and_gone_with_its_leader() {
     assert!(busy.starts_with("-TRYAGAIN another backup is under way"), "{busy}");
 
     let pull = |client: &mut Client, token: &str, position: u64| {
-        client.say(&format!("CLUSTER IMAGE 0 {token} {position}"))
+        client.call(&format!("CLUSTER IMAGE 0 {token} {position}"))
     };
     let piece = pull(&mut client, &tokens[0], 0);
     assert!(piece.starts_with("\"QRIM"), "{piece}");
@@ -381,37 +385,37 @@ fn a_copy_is_for_whoever_began_it_and_gone_with_its_leader() {
         ("BACKUP 00000000000000a1 SKIP 16", "ERR DB index is out of range"),
         ("BACKUP x", "ERR a backup's name is sixteen hexadecimal digits"),
     ] {
-        assert_eq!(client.say(&format!("CLUSTER {words}")), format!("-{error}"));
+        assert_eq!(client.call(&format!("CLUSTER {words}")), format!("-{error}"));
     }
-    assert_eq!(client.say("MULTI"), "OK");
+    assert_eq!(client.call("MULTI"), "OK");
     for words in ["BACKUP 00000000000000a1", "IMAGE 0 00 0", "RELEASE 00000000000000a1"] {
-        let refused = client.say(&format!("CLUSTER {words}"));
+        let refused = client.call(&format!("CLUSTER {words}"));
         assert_eq!(refused, "-ERR Command not allowed inside a transaction");
     }
-    assert_eq!(client.say("DISCARD"), "OK");
+    assert_eq!(client.call("DISCARD"), "OK");
 
-    let from = (1..=3).find(|node| led(&cluster, *node, 0).is_some()).expect("a leader");
-    done(&cluster, &["transfer-leader", "0", &(from % 3 + 1).to_string()]);
-    eventually("the copy is gone", PATIENCE, || {
+    let from = (1..=3).find(|node| leader_status(&cluster, *node, 0).is_some()).expect("a leader");
+    admin_ok(&cluster, &["transfer-leader", "0", &(from % 3 + 1).to_string()]);
+    eventually("the copy is gone", TIMEOUT, || {
         pull(&mut client, &tokens[0], 0).starts_with("-NOCOPY partition 0").then_some(())
     });
-    // Nobody else need wait for the rest of it.
-    assert_eq!(client.say(&format!("CLUSTER RELEASE {}", NAMES[0])), "OK");
+    // After a release, another backup can start without waiting for the first to finish.
+    assert_eq!(client.call(&format!("CLUSTER RELEASE {}", NAMES[0])), "OK");
     let tokens = begin_backup(&mut others, NAMES[1]).expect("copies");
     assert!(pull(&mut client, &tokens[0], 0).starts_with("\"QRIM"));
-    // The same one, begun anew: its copies are of another moment.
+    // Restarting a backup with the same name takes new snapshots and invalidates the old tokens.
     let anew = begin_backup(&mut others, NAMES[1]).expect("copies");
     assert!(pull(&mut client, &tokens[0], 0).starts_with("-NOCOPY partition 0"));
     assert!(pull(&mut client, &anew[0], 0).starts_with("\"QRIM"));
 }
 
 #[test]
-fn a_backup_that_was_not_finished_is_none() {
+fn incomplete_backup_is_rejected() {
     let cluster = Cluster::start();
     fill(&cluster);
     let folder = tempfile::TempDir::new().expect("a temporary folder");
     let dir = folder.path().join("backup");
-    done(&cluster, &["backup", path(&dir)]);
+    admin_ok(&cluster, &["backup", path(&dir)]);
     let manifest = dir.join("manifest.json");
     let text = fs::read_to_string(&manifest).expect("a manifest");
 
@@ -429,16 +433,17 @@ fn a_backup_that_was_not_finished_is_none() {
     check(&cluster);
 }
 
-/// The node that a restore talks to is lost, and the others go on.
+/// The node that the restore is connected to is killed, and the restore continues through the other
+/// nodes.
 #[test]
-fn a_restore_outlives_a_node() {
+fn restore_survives_a_node_failure() {
     const KEYS: usize = 20_000;
     let folder = tempfile::TempDir::new().expect("a temporary folder");
     let dir = folder.path().join("backup");
     let mut first = Cluster::new(1);
     first.start_all();
     fill_with(&first, KEYS, 100);
-    done(&first, &["backup", path(&dir)]);
+    admin_ok(&first, &["backup", path(&dir)]);
 
     let mut cluster = Cluster::start();
     let file = cluster.write("admin-reads.txt", "").with_file_name("cluster.yaml");
@@ -450,15 +455,15 @@ fn a_restore_outlives_a_node() {
         File::create(&err).expect("a file"),
     );
     let mut client = cluster.connect(2);
-    eventually("keys arrive", PATIENCE, || {
-        client.say("DBSIZE").parse().ok().filter(|keys: &usize| *keys > 0)
+    eventually("keys arrive", TIMEOUT, || {
+        client.call("DBSIZE").parse().ok().filter(|keys: &usize| *keys > 0)
     });
     cluster.kill(1);
     let status = restore.wait();
     let [out, err] = [out, err].map(|file| fs::read_to_string(file).expect("text"));
     assert!(status.success(), "{status}: {out}{err}");
     assert!(out.starts_with(&format!("restored {KEYS} keys")), "{out}");
-    eventually("every partition is led", PATIENCE, || {
-        (client.say("DBSIZE") == KEYS.to_string()).then_some(())
+    eventually("every partition is led", TIMEOUT, || {
+        (client.call("DBSIZE") == KEYS.to_string()).then_some(())
     });
 }

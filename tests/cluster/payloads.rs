@@ -1,6 +1,6 @@
-//! Values of every type that go to a real redis-server and come from there, by `DUMP` and `RESTORE`.
+//! Tests that `DUMP` and `RESTORE` move values of every type to and from a real redis-server.
 
-use crate::harness::{Cluster, PATIENCE, Process, eventually, free_port};
+use crate::harness::{Cluster, Process, TIMEOUT, eventually, free_port};
 use redis::{Connection, Value, cmd};
 use std::fmt::Write as _;
 use std::net::TcpStream;
@@ -13,7 +13,7 @@ fn start_redis() -> (u16, Process) {
     command.args(["--port", &port.to_string(), "--save", "", "--bind", "127.0.0.1"]);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let process = Process::adopt(command.spawn().expect("redis-server starts"));
-    eventually("redis-server listens", PATIENCE, || TcpStream::connect(("127.0.0.1", port)).ok());
+    eventually("redis-server listens", TIMEOUT, || TcpStream::connect(("127.0.0.1", port)).ok());
     (port, process)
 }
 
@@ -22,7 +22,7 @@ fn connect(port: u16) -> Connection {
     client.get_connection().unwrap()
 }
 
-fn ask(connection: &mut Connection, line: &str) -> Value {
+fn query(connection: &mut Connection, line: &str) -> Value {
     let mut words = line.split(' ');
     let mut command = cmd(words.next().unwrap());
     for word in words {
@@ -31,7 +31,7 @@ fn ask(connection: &mut Connection, line: &str) -> Value {
     command.query(connection).unwrap_or_else(|error| panic!("{line:.100}: {error}"))
 }
 
-/// Words of many lengths and forms, integers among them.
+/// Returns `count` strings of varied lengths and forms, including integers.
 fn words(count: usize, longest: usize) -> Vec<String> {
     let word = |at: usize| match at % 4 {
         0 => (at as i64 * 7_919 - 300).pow(1 + at as u32 % 4).to_string(),
@@ -42,7 +42,7 @@ fn words(count: usize, longest: usize) -> Vec<String> {
     (0..count).map(word).collect()
 }
 
-/// A command with many arguments behind its first words.
+/// Returns `command` with `arguments` appended, separated by spaces.
 fn many(command: &str, arguments: impl IntoIterator<Item = String>) -> String {
     arguments.into_iter().fold(command.to_owned(), |mut line, argument| {
         let _ = write!(line, " {argument}");
@@ -50,7 +50,7 @@ fn many(command: &str, arguments: impl IntoIterator<Item = String>) -> String {
     })
 }
 
-/// How a key's value is shown, so that equal ones are equal.
+/// Reads a key's value and returns it in a canonical form for comparison.
 fn show(connection: &mut Connection, kind: &str, key: &str) -> Vec<String> {
     let lines: &[&str] = match kind {
         "string" => &["GET KEY"],
@@ -60,16 +60,17 @@ fn show(connection: &mut Connection, kind: &str, key: &str) -> Vec<String> {
         "zset" => &["ZRANGE KEY 0 -1 WITHSCORES"],
         _ => &["XRANGE KEY - +", "XPENDING KEY group", "XPENDING KEY group - + 100 bob"],
     };
-    let mut shown = vec![format!("{:?}", ask(connection, &format!("TYPE {key}")))];
+    let mut shown = vec![format!("{:?}", query(connection, &format!("TYPE {key}")))];
     for line in lines {
-        match ask(connection, &line.replace("KEY", key)) {
+        match query(connection, &line.replace("KEY", key)) {
             Value::Array(elements) if kind == "hash" => {
                 shown.extend(elements.chunks(2).map(|pair| format!("{pair:?}")));
             }
             Value::Array(elements) if !line.starts_with("XPENDING") => {
                 shown.extend(elements.iter().map(|element| format!("{element:?}")));
             }
-            // How long entries are idle differs, and stands third.
+            // Compare only the number of rows, because the idle time (the third field) differs
+            // between servers.
             Value::Array(rows) if line.ends_with("bob") => {
                 shown.push(rows.len().to_string());
             }
@@ -82,16 +83,16 @@ fn show(connection: &mut Connection, kind: &str, key: &str) -> Vec<String> {
     shown
 }
 
-/// A value by the commands that make it, and whether its elements have an order, so that its payload is
-/// the same everywhere.
-struct Made {
+/// A test value, defined by the commands that create it. If `ordered` is true, its elements have a
+/// fixed order, so both servers must produce the same payload.
+struct TestValue {
     name: &'static str,
     kind: &'static str,
     lines: Vec<String>,
     ordered: bool,
 }
 
-fn values() -> Vec<Made> {
+fn values() -> Vec<TestValue> {
     let pairs = |words: Vec<String>| words.into_iter().flat_map(|word| [word.clone(), word]);
     let scored = |words: Vec<String>| {
         words.into_iter().enumerate().flat_map(|(at, word)| [(at as f64 / 8.0).to_string(), word])
@@ -103,7 +104,7 @@ fn values() -> Vec<Made> {
         };
         words(count, 60).into_iter().enumerate().map(entry).collect::<Vec<_>>()
     };
-    let made = |name, kind, lines, ordered| Made { name, kind, lines, ordered };
+    let made = |name, kind, lines, ordered| TestValue { name, kind, lines, ordered };
     let one = |line| vec![line];
     let mut grouped = entries(30);
     grouped.extend(
@@ -140,20 +141,20 @@ fn values() -> Vec<Made> {
 
 #[test]
 #[ignore = "needs redis-server: run ./test.sh redis"]
-fn payloads_go_to_redis_and_come_from_there() {
+fn dump_payloads_round_trip_through_redis() {
     let (port, _redis) = start_redis();
     let cluster = Cluster::start();
     let mut theirs = connect(port);
-    for (at, Made { name, kind, lines, ordered }) in values().into_iter().enumerate() {
+    for (at, TestValue { name, kind, lines, ordered }) in values().into_iter().enumerate() {
         let mut ours = connect(cluster.ports(1 + at as u16 % 3).client);
         for line in &lines {
             for side in [&mut ours, &mut theirs] {
-                ask(side, &line.replace("KEY", "made"));
+                query(side, &line.replace("KEY", "made"));
             }
         }
         let expected = show(&mut theirs, kind, "made");
         assert_eq!(show(&mut ours, kind, "made"), expected, "{name}");
-        let encodings = [&mut ours, &mut theirs].map(|side| ask(side, "OBJECT ENCODING made"));
+        let encodings = [&mut ours, &mut theirs].map(|side| query(side, "OBJECT ENCODING made"));
         assert_eq!(encodings[0], encodings[1], "{name}");
         let payloads = [&mut ours, &mut theirs].map(|side| {
             cmd("DUMP").arg("made").query::<Vec<u8>>(side).expect("a value has a payload")
@@ -162,7 +163,7 @@ fn payloads_go_to_redis_and_come_from_there() {
         for (side, payload) in [&mut ours, &mut theirs].into_iter().zip(payloads.iter().rev()) {
             cmd("RESTORE").arg("brought").arg(0).arg(payload).exec(side).expect(name);
             assert_eq!(show(side, kind, "brought"), expected, "{name}");
-            ask(side, "DEL made brought");
+            query(side, "DEL made brought");
         }
     }
 }

@@ -1,7 +1,10 @@
-//! What comes to a node's port for other nodes, and what does not leave it.
+//! Tests of the peer port: invalid and forged input, information leaks, and peers that stop
+//! reading.
 
 use crate::harness::ports::is_free;
-use crate::harness::{Client, Cluster, PATIENCE, Protocol, dial, eventually, read_on, read_to_end};
+use crate::harness::{
+    Client, Cluster, Protocol, TIMEOUT, dial, eventually, read_retrying, read_to_end,
+};
 use quorate::net::frame;
 use quorate_base::ids::Term;
 use quorate_base::ids::{Incarnation, NodeId, PartitionId};
@@ -17,7 +20,7 @@ fn framed(packet: &Packet) -> Vec<u8> {
     out
 }
 
-/// The first packet of a stream.
+/// Reads the first packet from `stream`.
 fn first(stream: &mut TcpStream) -> Packet {
     let mut buffer = Vec::new();
     loop {
@@ -25,16 +28,17 @@ fn first(stream: &mut TcpStream) -> Packet {
             return packet;
         }
         let mut piece = [0; 1024];
-        let read = read_on(stream, &mut piece).expect("more of it");
+        let read = read_retrying(stream, &mut piece).expect("more of it");
         assert!(read > 0, "the stream ended");
         buffer.extend_from_slice(&piece[..read]);
     }
 }
 
-/// A node's introduction, to one who listens in place of another.
-fn introduction(listener: &TcpListener) -> (Hello, TcpStream) {
+/// Accepts a connection on `listener`, which impersonates a peer. Returns the dialling node's
+/// `Hello` and the stream.
+fn accept_hello(listener: &TcpListener) -> (Hello, TcpStream) {
     let (mut stream, _) = listener.accept().expect("the node dials");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     match first(&mut stream) {
         Packet::Hello(hello) => (hello, stream),
         other => panic!("no introduction: {other:?}"),
@@ -46,22 +50,22 @@ fn introduction(listener: &TcpListener) -> (Hello, TcpStream) {
 fn close(listener: TcpListener) {
     let port = listener.local_addr().expect("an address").port();
     drop(listener);
-    eventually("the listener is closed", PATIENCE, || is_free(port).then_some(()));
+    eventually("the listener is closed", TIMEOUT, || is_free(port).then_some(()));
 }
 
 #[test]
-fn whatever_is_cut_off_before_the_link_stands_is_told_with_its_reason() {
+fn failed_handshakes_are_logged_with_their_reason() {
     let mut cluster = Cluster::new(2);
     let port = cluster.ports(1).peer;
     let listener = TcpListener::bind(("127.0.0.1", cluster.ports(2).peer)).expect("a free port");
     cluster.spawn(1);
-    let (own, mut dialled) = introduction(&listener);
-    // It dialled somebody who is no node.
+    let (own, mut dialled) = accept_hello(&listener);
+    // Node 1 has dialled a program that is not a node.
     let _ = dialled.write_all(b"\x05\0\0\0hello");
     let here = listener.local_addr().expect("an address").to_string();
     cluster.wait_log(1, &["cut off", &here, "for node 2", "a frame that is no packet"]);
 
-    let hello = Hello { node: NodeId(2), life: Incarnation(7), ..own };
+    let hello = Hello { node: NodeId(2), incarnation: Incarnation(7), ..own };
     let good = framed(&Packet::Hello(hello.clone()));
     let newer = framed(&Packet::Hello(Hello { version: hello.version + 1, ..hello.clone() }));
     let stranger = framed(&Packet::Hello(Hello { node: NodeId(9), ..hello }));
@@ -89,13 +93,14 @@ fn whatever_is_cut_off_before_the_link_stands_is_told_with_its_reason() {
         let mut stream = dial(port);
         let from = stream.local_addr().expect("an address").to_string();
         stream.write_all(&bytes).expect("it is listened to");
-        // It is shown the door.
+        // The node closes the connection.
         read_to_end(&mut stream);
-        // Another version of a node comes again and again, each time from another port.
+        // A node with another version reconnects repeatedly from different ports, so the log omits
+        // the port.
         let from = if what == "another version" { "127.0.0.1" } else { &from };
         cluster.wait_log(1, &[told, &[from]].concat());
     }
-    // None of it has kept the node from meeting the real one.
+    // The invalid connections do not prevent node 1 from linking with the real node 2.
     close(listener);
     drop(dialled);
     cluster.spawn(2);
@@ -103,13 +108,14 @@ fn whatever_is_cut_off_before_the_link_stands_is_told_with_its_reason() {
     cluster.wait_log(1, &["linked with node 2"]);
 }
 
-/// How the other two introduce themselves: overheard where a node that is away would listen.
-fn overheard(cluster: &mut Cluster, away: u16) -> Vec<Hello> {
+/// Captures the `Hello` packets of the other two nodes by killing node `away` and listening on its
+/// peer port. Restarts the node afterwards.
+fn capture_hellos(cluster: &mut Cluster, away: u16) -> Vec<Hello> {
     cluster.kill(away);
     let listener = TcpListener::bind(("127.0.0.1", cluster.ports(away).peer)).expect("a free port");
     let mut hellos: Vec<Hello> = Vec::new();
     while hellos.len() < 2 {
-        let (hello, _stream) = introduction(&listener);
+        let (hello, _stream) = accept_hello(&listener);
         if hellos.iter().all(|known| known.node != hello.node) {
             hellos.push(hello);
         }
@@ -117,11 +123,12 @@ fn overheard(cluster: &mut Cluster, away: u16) -> Vec<Hello> {
     close(listener);
     cluster.spawn(away);
     cluster.ids().for_each(|id| cluster.wait_ready(id));
-    cluster.ids().for_each(|id| cluster.wait_led(id));
+    cluster.ids().for_each(|id| cluster.wait_for_leaders(id));
     hellos
 }
 
-/// What somebody says to a node's port for other nodes who knows all that can be overheard.
+/// Returns the byte sequences that an attacker with a captured `Hello` might send to a peer port
+/// while posing as node `claimed`.
 fn forgeries(known: &Hello, claimed: NodeId) -> Vec<Vec<u8>> {
     let mut all = Vec::new();
     let packets = [
@@ -131,16 +138,17 @@ fn forgeries(known: &Hello, claimed: NodeId) -> Vec<Vec<u8>> {
         Packet::Raft(Vec::new()),
         Packet::Verified(vec![PartitionId(u16::MAX)]),
         Packet::Claim(known.nonce),
-        Packet::Yours(known.nonce, true),
+        Packet::ClaimReply(known.nonce, true),
         Packet::Ping { number: u64::MAX, seen: u64::MAX, abandoned: u64::MAX, busy: None },
         Packet::Pong(u64::MAX),
         Packet::Ready,
         Packet::Refused,
     ];
     let words: Vec<Vec<u8>> = packets.iter().map(framed).collect();
-    for life in [0, known.life.0, known.life.0 + 1, u64::MAX] {
+    for life in [0, known.incarnation.0, known.incarnation.0 + 1, u64::MAX] {
         for nonce in [0, known.nonce] {
-            let hello = Hello { node: claimed, life: Incarnation(life), nonce, ..known.clone() };
+            let hello =
+                Hello { node: claimed, incarnation: Incarnation(life), nonce, ..known.clone() };
             let hello = framed(&Packet::Hello(hello));
             all.push([&hello[..], &words.concat()].concat());
             all.push(hello[..hello.len() - 3].to_vec());
@@ -160,9 +168,9 @@ fn forgeries(known: &Hello, claimed: NodeId) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_stranger_disturbs_no_link_and_learns_nothing() {
+fn unauthenticated_peer_breaks_no_link_and_learns_nothing() {
     let mut cluster = Cluster::start();
-    let hellos = overheard(&mut cluster, 3);
+    let hellos = capture_hellos(&mut cluster, 3);
     let lost = |cluster: &Cluster| -> usize {
         cluster.ids().map(|id| cluster.log(id).matches("lost node").count()).sum()
     };
@@ -178,7 +186,7 @@ fn a_stranger_disturbs_no_link_and_learns_nothing() {
                 let mut open = Vec::new();
                 for bytes in forgeries(known, known.node) {
                     let mut stream = dial(*port);
-                    // It may be shown the door before it has said all.
+                    // The node may close the connection before the write completes.
                     let _ = stream.write_all(&bytes);
                     open.push(stream);
                     all += 1;
@@ -192,16 +200,16 @@ fn a_stranger_disturbs_no_link_and_learns_nothing() {
         while !stranger.is_finished() || count < 50 {
             count += 1;
             for key in &keys {
-                assert_eq!(client.say(&format!("INCR {key}")), count.to_string());
+                assert_eq!(client.call(&format!("INCR {key}")), count.to_string());
             }
         }
         stranger.join().expect("the stranger has said everything")
     });
     assert_eq!(lost(&cluster), lost_before, "{all} forgeries cost a link");
     for id in cluster.ids() {
-        assert!(cluster.process(id).ended().is_none(), "node {id} runs");
+        assert!(cluster.process(id).exit_status().is_none(), "node {id} runs");
     }
-    // Whatever is wrong with an introduction: one word.
+    // Every invalid `Hello` gets the same `Refused` packet, which reveals no details.
     let known = &hellos[0];
     let target = cluster.ports(hellos[1].node.0).peer;
     for hello in [
@@ -219,9 +227,9 @@ fn a_stranger_disturbs_no_link_and_learns_nothing() {
     }
 }
 
-/// Streams on which nothing is said take no place from nodes.
+/// Idle unauthenticated connections must not use up the capacity that real nodes need.
 #[test]
-fn silent_strangers_keep_no_node_out() {
+fn idle_unauthenticated_connections_do_not_block_peers() {
     let mut cluster = Cluster::start();
     let ports: Vec<u16> = cluster.ids().map(|id| cluster.ports(id).peer).collect();
     cluster.kill(3);
@@ -236,17 +244,18 @@ fn silent_strangers_keep_no_node_out() {
 fn a_node_that_does_not_read_is_cut_off_and_memory_stays_bounded() {
     const VALUE: usize = 1 << 20;
     const AT_ONCE: usize = 64;
-    // The clients' requests, their copies for the other node and the kernel's buffers.
+    // The bound covers the clients' requests, their copies queued for the peer, and the kernel's
+    // buffers.
     const GROWTH_MAX: u64 = 320 << 20;
     let mut cluster = Cluster::start_in_memory_with(
         "limits: { peer_queue: 16MiB, value: 4MiB, transaction: 8MiB }\n",
     );
     let key = cluster.key_on(2, "unread");
     let port = cluster.ports(1).client;
-    assert_eq!(cluster.connect(1).say(&format!("SET {key} 1")), "OK");
+    assert_eq!(cluster.connect(1).call(&format!("SET {key} 1")), "OK");
     let before = cluster.process(1).memory();
     cluster.pause(2);
-    // Well before the link is closed for silence.
+    // Fill the queue well before the link times out.
     let value = "v".repeat(VALUE);
     let request = format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${VALUE}\r\n{value}\r\n", key.len());
     let mut streams: Vec<TcpStream> = (0..AT_ONCE).map(|_| dial(port)).collect();
@@ -260,16 +269,16 @@ fn a_node_that_does_not_read_is_cut_off_and_memory_stays_bounded() {
         .and_then(|rest| rest.split(' ').next()?.parse().ok())
         .unwrap_or_else(|| panic!("no figure in {line:?}"));
     assert!((16 << 20..(16 << 20) + 2 * VALUE).contains(&waited), "{line}");
-    // From here on whoever asks is refused at once, and nothing piles up.
+    // From now on, requests fail immediately instead of being queued.
     let mut client = Client::connect(port, Protocol::Resp2).expect("a node that serves");
     for _ in 0..200 {
-        let refused = client.say(&format!("SET {key} {value}"));
+        let refused = client.call(&format!("SET {key} {value}"));
         assert!(refused.contains("CLUSTERDOWN"), "{refused}");
     }
     let held = cluster.process(1).memory();
     assert!(held < before + GROWTH_MAX, "from {before} to {held} bytes");
     cluster.resume(2);
-    eventually("the nodes are linked again", PATIENCE, || {
-        (client.say(&format!("SET {key} 2")) == "OK").then_some(())
+    eventually("the nodes are linked again", TIMEOUT, || {
+        (client.call(&format!("SET {key} 2")) == "OK").then_some(())
     });
 }

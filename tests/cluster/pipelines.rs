@@ -1,14 +1,15 @@
-//! Transactions in a pipeline: several are under way at once, and nobody can tell from what they do.
+//! Tests that pipelined transactions run concurrently, but give the same results as sequential
+//! execution.
 
-use crate::harness::{Client, Cluster, PATIENCE, dial, eventually, expect};
+use crate::harness::{Client, Cluster, TIMEOUT, dial, eventually, expect};
 use std::io::{BufRead, BufReader, Write};
 
-/// Pipelines of one node, and keys that they share.
+/// The number of pipelines per node. Each has `COMMANDS` commands on `KEYS` shared keys.
 const ROUNDS: u64 = 25;
 const COMMANDS: usize = 40;
 const KEYS: u64 = 5;
 
-/// The next of a fixed sequence of numbers (xorshift64*), below a bound.
+/// Returns the next pseudo-random number in `0..below` (xorshift64*).
 fn draw(state: &mut u64, below: u64) -> u64 {
     *state ^= *state >> 12;
     *state ^= *state << 25;
@@ -16,7 +17,7 @@ fn draw(state: &mut u64, below: u64) -> u64 {
     (state.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33) % below
 }
 
-/// A command, or a transaction, on keys that are written as `@1`.
+/// Generates a random command or transaction. Keys are placeholders such as `@1`.
 fn said(state: &mut u64) -> Vec<String> {
     let n = draw(state, 1000);
     let mut key = || format!("@{}", draw(state, KEYS));
@@ -53,9 +54,9 @@ fn said(state: &mut u64) -> Vec<String> {
     vec![line]
 }
 
-/// Each node's pipelines, and the same commands one after the other on keys of their own.
+/// Compares each node's pipelines with the same commands sent one at a time on separate keys.
 #[test]
-fn a_pipeline_of_transactions_replies_as_one_after_the_other() {
+fn pipelined_transactions_match_sequential_execution() {
     let cluster = Cluster::start();
     std::thread::scope(|scope| {
         for node in cluster.ids() {
@@ -69,7 +70,8 @@ fn a_pipeline_of_transactions_replies_as_one_after_the_other() {
                         .flatten()
                         .take(COMMANDS)
                         .collect();
-                    // Whatever was cut off, the next round begins outside of a transaction.
+                    // `take` may have truncated a transaction, so reset the connection's state for
+                    // the next round.
                     let lines: Vec<String> =
                         lines.into_iter().chain(["DISCARD".into(), "UNWATCH".into()]).collect();
                     let on = |way: &str| -> Vec<String> {
@@ -78,7 +80,7 @@ fn a_pipeline_of_transactions_replies_as_one_after_the_other() {
                     };
                     let together = piped.pipeline(&on("together"));
                     let in_turn: Vec<String> =
-                        on("in-turn").iter().map(|line| stepwise.say(line)).collect();
+                        on("in-turn").iter().map(|line| stepwise.call(line)).collect();
                     for (place, line) in lines.iter().enumerate() {
                         let (got, expected) = (&together[place], &in_turn[place]);
                         let before = || -> String {
@@ -99,14 +101,14 @@ fn a_pipeline_of_transactions_replies_as_one_after_the_other() {
 }
 
 #[test]
-fn a_transaction_that_waits_holds_back_only_what_shares_its_keys() {
+fn waiting_transaction_delays_only_commands_on_its_keys() {
     let mut cluster = Cluster::start_in_memory();
     let [mine, other, fourth] = &cluster.keys_on(1, "here", 3)[..] else { panic!("three keys") };
     let there = &cluster.keys_on(2, "there", 3);
     let stopped = cluster.key_on(3, "stopped");
     let mut witness = cluster.connect(2);
     let mut stream = dial(cluster.ports(1).client);
-    // Everything is linked and warm before a node stops.
+    // Warm up all links before pausing a node.
     let warm = format!("MSET {stopped} 0 {mine} 0 {}\r\n", format_args!("{} 0", there[0]));
     stream.write_all(warm.as_bytes()).unwrap();
     expect(&mut stream, "+OK\r\n");
@@ -120,14 +122,14 @@ fn a_transaction_that_waits_holds_back_only_what_shares_its_keys() {
     ];
     stream.write_all((lines.join("\r\n") + "\r\n").as_bytes()).unwrap();
     for key in [&there[0], &there[1], fourth] {
-        eventually(&format!("{key} is set"), PATIENCE, || {
-            (witness.say(&format!("GET {key}")) == "\"1\"").then_some(())
+        eventually(&format!("{key} is set"), TIMEOUT, || {
+            (witness.call(&format!("GET {key}")) == "\"1\"").then_some(())
         });
     }
-    assert_eq!(witness.say(&format!("GET {}", there[2])), "nil", "it shares a key with the first");
+    assert_eq!(witness.call(&format!("GET {}", there[2])), "nil", "it shares a key with the first");
     cluster.resume(3);
     let mut replies = BufReader::new(stream).lines().map(|line| line.unwrap());
-    // A node that was away for long is taken for lost, and the first one with it.
+    // If the pause was long, the node was declared dead and the first command failed.
     let first = replies.next().unwrap();
     assert!(first == "+OK" || first.starts_with('-'), "{first}");
     let rest: Vec<String> = replies.take(4).collect();
@@ -135,8 +137,8 @@ fn a_transaction_that_waits_holds_back_only_what_shares_its_keys() {
     assert_eq!(witness.mget(&[mine, &there[2]]).unwrap(), [Some("2".into()), Some("2".into())]);
 }
 
-/// `SORT` looks at keys that only its elements name: it finds what was written before it in the same
-/// pipeline, and nothing that was written after it.
+/// `SORT` reads keys whose names depend on the sorted elements. It must see earlier writes in the
+/// same pipeline, and no later ones.
 #[test]
 fn a_sort_keeps_its_place_in_a_pipeline() {
     let cluster = Cluster::start_in_memory();

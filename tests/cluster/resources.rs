@@ -1,61 +1,60 @@
-//! What a node does when its machine has no more to give: a log that nobody reads, no descriptors, a
-//! disk that hangs.
+//! Tests of resource exhaustion: blocked log output, too few file descriptors, and a hung disk.
 
 use crate::harness::ports::free_base;
-use crate::harness::{Cluster, PATIENCE, binary, dial, eventually, http, read_to_end};
+use crate::harness::{Cluster, TIMEOUT, binary, dial, eventually, http, read_to_end};
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-/// One of a node's figures, as Prometheus is told it.
-fn figure(cluster: &Cluster, id: u16, name: &str) -> Option<u64> {
+/// Returns the value of a node's Prometheus metric.
+fn metric(cluster: &Cluster, id: u16, name: &str) -> Option<u64> {
     let (_, text) = http(cluster.ports(id).http, "/metrics")?;
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
     value.parse().ok()
 }
 
 #[test]
-fn a_log_that_is_closed_or_not_read_stops_no_node() {
+fn closed_or_blocked_log_output_does_not_stop_a_node() {
     const DROPPED: &str = "quorate_log_lines_dropped_total";
     let mut cluster = Cluster::new(3);
     let file = cluster.yaml(cluster.name(), crate::harness::PARTITIONS);
-    // A line for each message: more than any pipe holds.
+    // Trace level logs every message, which fills any pipe.
     cluster.write("cluster.yaml", &(file + "log: { level: trace }\n"));
-    cluster.spawn_by(1, |command| {
+    cluster.spawn_customised(1, |command| {
         command.stderr(Stdio::piped());
     });
-    cluster.spawn_by(2, |command| {
+    cluster.spawn_customised(2, |command| {
         command.stderr(Stdio::piped());
     });
-    // Nobody reads the first node's, and the second's reader is gone.
+    // Node 1's pipe is never read, and node 2's pipe is closed.
     drop(cluster.process(2).take_stderr());
     cluster.start_all();
 
     cluster.kill(3);
     let mut clients = [1, 2].map(|id| cluster.connect(id));
     for id in [1, 2] {
-        eventually(&format!("node {id} has dropped lines"), PATIENCE, || {
-            clients.iter_mut().for_each(|client| assert!(!client.say("PING").is_empty()));
-            let ended = cluster.process(id).ended();
+        eventually(&format!("node {id} has dropped lines"), TIMEOUT, || {
+            clients.iter_mut().for_each(|client| assert!(!client.call("PING").is_empty()));
+            let ended = cluster.process(id).exit_status();
             assert!(ended.is_none(), "node {id} ended: {ended:?}");
-            figure(&cluster, id, DROPPED).filter(|dropped| *dropped > 0)
+            metric(&cluster, id, DROPPED).filter(|dropped| *dropped > 0)
         });
     }
     let key = cluster.key_on(3, "key");
     for client in &mut clients {
-        eventually("it serves", PATIENCE, || {
-            (client.say(&format!("SET {key} 1")) == "OK").then_some(())
+        eventually("it serves", TIMEOUT, || {
+            (client.call(&format!("SET {key} 1")) == "OK").then_some(())
         });
     }
 }
 
 #[test]
-fn clients_take_no_descriptor_that_the_node_needs() {
+fn clients_cannot_exhaust_reserved_descriptors() {
     const FILES: u64 = 256;
     let mut cluster = Cluster::new(3);
-    cluster.spawn_by(1, |command| {
+    cluster.spawn_customised(1, |command| {
         let limit = libc::rlimit { rlim_cur: FILES / 4, rlim_max: FILES };
-        // SAFETY: between fork and exec there is only a system call.
+        // SAFETY: the closure runs between fork and exec, and only makes a system call.
         unsafe {
             command.pre_exec(move || {
                 match libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) {
@@ -68,14 +67,14 @@ fn clients_take_no_descriptor_that_the_node_needs() {
     cluster.start_all();
     let mut client = cluster.connect(1);
     let most: usize = {
-        let told = client.say("CONFIG GET maxclients");
+        let told = client.call("CONFIG GET maxclients");
         told.split('"').nth(3).and_then(|number| number.parse().ok()).expect("a number")
     };
-    // The soft limit was raised, and it is not all for clients.
+    // The node raised its soft limit, and reserved some descriptors for its own use.
     assert!((FILES as usize / 4..FILES as usize).contains(&most), "{most} clients");
     cluster.wait_log(1, &["limits.connections is 10000", &format!("room for {most} clients")]);
-    assert!(client.say("INFO clients").contains(&format!("maxclients:{most}")));
-    let refused = client.say("CONFIG SET maxclients 5000");
+    assert!(client.call("INFO clients").contains(&format!("maxclients:{most}")));
+    let refused = client.call("CONFIG SET maxclients 5000");
     assert!(refused.ends_with(&format!("try with {most}")), "{refused}");
 
     let mut idle: Vec<_> = (0..FILES).map(|_| dial(cluster.ports(1).client)).collect();
@@ -83,24 +82,24 @@ fn clients_take_no_descriptor_that_the_node_needs() {
     let full = "-ERR max number of clients reached\r\n";
     assert_eq!(read_to_end(&mut late), full);
 
-    // New segments of the log, another node that comes back, HTTP: nothing is in want.
+    // Descriptors remain available for new log segments, a reconnecting peer and HTTP.
     let key = cluster.key_on(1, "key");
     let mut other = cluster.connect(2);
     let value = "x".repeat(1 << 20);
     for _ in 0..10 {
-        assert_eq!(other.say(&format!("SET {key} {value}")), "OK");
+        assert_eq!(other.call(&format!("SET {key} {value}")), "OK");
     }
     cluster.kill(3);
     cluster.spawn(3);
     cluster.wait_ready(3);
-    eventually("node 3 is linked to node 1", PATIENCE, || {
+    eventually("node 3 is linked to node 1", TIMEOUT, || {
         let status = cluster.status(1)?;
         status["unreachable"].as_array()?.is_empty().then_some(())
     });
     cluster.wait_ready(1);
-    assert_eq!(client.say("PING"), "PONG".to_owned());
+    assert_eq!(client.call("PING"), "PONG".to_owned());
     drop(idle);
-    eventually("there is room again", PATIENCE, || {
+    eventually("there is room again", TIMEOUT, || {
         let mut stream = dial(cluster.ports(1).client);
         stream.write_all(b"PING\r\n").ok()?;
         let mut answer = [0; 7];
@@ -120,7 +119,7 @@ fn too_few_descriptors_are_a_plain_error() {
     assert!(told.contains("ulimit -n"), "{told}");
 }
 
-/// Holds back every sync of a process while a file is there.
+/// C source of a library that blocks every sync while the file named by `HANGS_WHILE` exists.
 const HANGING_DISK: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -144,7 +143,7 @@ int fsync(int fd) {
 "#;
 
 #[test]
-fn a_node_whose_disk_hangs_leads_nothing() {
+fn leader_steps_down_when_its_disk_hangs() {
     let mut cluster = Cluster::new(3);
     let source = cluster.write("disk.c", HANGING_DISK);
     let (library, hangs) = (source.with_extension("so"), source.with_file_name("hangs"));
@@ -155,29 +154,30 @@ fn a_node_whose_disk_hangs_leads_nothing() {
         .status()
         .expect("a C compiler");
     assert!(built.success(), "{built}");
-    cluster.spawn_by(1, |command| {
+    cluster.spawn_customised(1, |command| {
         command.env("LD_PRELOAD", &library).env("HANGS_WHILE", &hangs);
     });
     cluster.start_all();
     let key = cluster.key_on(1, "key");
     let mut client = cluster.connect(2);
-    assert_eq!(client.say(&format!("SET {key} before")), "OK");
+    assert_eq!(client.call(&format!("SET {key} before")), "OK");
 
     cluster.write("hangs", "");
-    // Writes are acknowledged before that too: the other two disks are a majority.
-    eventually("another node leads", PATIENCE, || {
-        let has_moved = cluster.leader_now(&key, 2).is_some_and(|leader| leader != 1);
-        (client.say(&format!("SET {key} meanwhile")) == "OK" && has_moved).then_some(())
+    // Writes are acknowledged even before leadership moves, because the other two disks form a
+    // majority.
+    eventually("another node leads", TIMEOUT, || {
+        let has_moved = cluster.current_leader(&key, 2).is_some_and(|leader| leader != 1);
+        (client.call(&format!("SET {key} meanwhile")) == "OK" && has_moved).then_some(())
     });
-    assert_eq!(client.say(&format!("GET {key}")), "\"meanwhile\"");
-    // What does not concern the disk goes on, through the node itself too.
-    assert_eq!(cluster.connect(1).say(&format!("GET {key}")), "\"meanwhile\"");
+    assert_eq!(client.call(&format!("GET {key}")), "\"meanwhile\"");
+    // Commands that do not need the hung disk still work, even through node 1.
+    assert_eq!(cluster.connect(1).call(&format!("GET {key}")), "\"meanwhile\"");
     cluster.wait_ready(1);
 
     std::fs::remove_file(&hangs).expect("the disk goes on");
-    eventually("it leads again", PATIENCE, || {
-        let is_back = cluster.leader_now(&key, 1) == Some(1);
-        (is_back && client.say(&format!("SET {key} after")) == "OK").then_some(())
+    eventually("it leads again", TIMEOUT, || {
+        let is_back = cluster.current_leader(&key, 1) == Some(1);
+        (is_back && client.call(&format!("SET {key} after")) == "OK").then_some(())
     });
-    assert_eq!(cluster.connect(3).say(&format!("GET {key}")), "\"after\"");
+    assert_eq!(cluster.connect(3).call(&format!("GET {key}")), "\"after\"");
 }

@@ -1,11 +1,11 @@
-//! `SCAN` across nodes.
+//! Tests of `SCAN` across nodes.
 
-use crate::harness::{Client, Cluster, PATIENCE, eventually};
+use crate::harness::{Client, Cluster, TIMEOUT, eventually};
 use std::collections::BTreeSet;
 
 /// Returns the next cursor and the keys of one page, or `None` if the call failed.
 fn page(client: &mut Client, cursor: u64, count: usize) -> Option<(u64, Vec<String>)> {
-    let reply = client.ask(&["SCAN", &cursor.to_string(), "COUNT", &count.to_string()]);
+    let reply = client.query(&["SCAN", &cursor.to_string(), "COUNT", &count.to_string()]);
     redis::from_redis_value(reply.ok()?).ok()
 }
 
@@ -17,7 +17,7 @@ fn scan_survives_a_node(mut cluster: Cluster) {
     let sets: Vec<String> = keys.iter().map(|key| format!("SET {key} 1")).collect();
     assert!(clients[0].pipeline(&sets).iter().all(|reply| reply == "OK"));
     for client in &mut clients {
-        eventually("one page has all keys", PATIENCE, || {
+        eventually("one page has all keys", TIMEOUT, || {
             page(client, 0, 1_000)
                 .filter(|(cursor, found)| *cursor == 0 && found.len() == keys.len())
         });
@@ -30,7 +30,7 @@ fn scan_survives_a_node(mut cluster: Cluster) {
         }
         let found;
         (cursor, found) =
-            eventually("a page", PATIENCE, || page(&mut clients[call % nodes], cursor, 10));
+            eventually("a page", TIMEOUT, || page(&mut clients[call % nodes], cursor, 10));
         seen.extend(found);
         if cursor == 0 {
             break;

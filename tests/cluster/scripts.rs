@@ -1,9 +1,10 @@
-//! Scripts and functions over real nodes: keys anywhere, order, long and hostile scripts, the catalog.
+//! Tests of Lua scripts and functions on real nodes: keys on any node, ordering, long and hostile
+//! scripts, and the catalog.
 
 use crate::harness::{
-    Client, Cluster, PARTITIONS, PATIENCE, dial, eventually, expect, read_to_end, show,
+    Client, Cluster, PARTITIONS, TIMEOUT, dial, eventually, expect, read_to_end, show,
 };
-use crate::operations::done;
+use crate::operations::admin_ok;
 use std::io::Write;
 
 const ENDLESS: &str =
@@ -11,20 +12,20 @@ const ENDLESS: &str =
 
 fn eval(client: &mut Client, script: &str, keys: &[&str], args: &[&str]) -> String {
     let count = keys.len().to_string();
-    show(&client.ask(&[&["EVAL", script, &count], keys, args].concat()))
+    show(&client.query(&[&["EVAL", script, &count], keys, args].concat()))
 }
 
 fn load(client: &mut Client, script: &str) -> String {
-    show(&client.ask(&["SCRIPT", "LOAD", script])).trim_matches('"').to_owned()
+    show(&client.query(&["SCRIPT", "LOAD", script])).trim_matches('"').to_owned()
 }
 
 fn load_function(client: &mut Client, body: &str) {
     let code = format!("#!lua name=lib\nredis.register_function('f', function(KEYS) {body} end)");
-    assert_eq!(show(&client.ask(&["FUNCTION", "LOAD", "REPLACE", &code])), "\"lib\"");
+    assert_eq!(show(&client.query(&["FUNCTION", "LOAD", "REPLACE", &code])), "\"lib\"");
 }
 
 #[test]
-fn clients_of_all_nodes_file_jobs_under_numbers_that_a_script_draws() {
+fn concurrent_scripts_allocate_unique_job_ids() {
     let file = "local id = redis.call('incr', KEYS[1]) \
         assert(redis.call('hsetnx', 'job:' .. id, 'by', ARGV[1]) == 1) \
         assert(redis.call('lpush', KEYS[2], id .. string.rep(' ', 100)) == id) return id";
@@ -40,14 +41,14 @@ fn clients_of_all_nodes_file_jobs_under_numbers_that_a_script_draws() {
                     let ids: Vec<u64> = told.map(|id| id.parse().expect(&id)).collect();
                     assert!(ids.is_sorted(), "{ids:?}");
                     assert_eq!(
-                        client.say(&format!("HGET job:{} by", ids[7])),
+                        client.call(&format!("HGET job:{} by", ids[7])),
                         format!("\"{number}\"")
                     );
                 });
             }
         });
-        assert_eq!(cluster.connect(3).say("DBSIZE"), "362");
-        cluster.wait_at_rest();
+        assert_eq!(cluster.connect(3).call("DBSIZE"), "362");
+        cluster.wait_idle();
     }
 }
 
@@ -79,29 +80,30 @@ fn a_pipeline_keeps_its_order_on_keys_that_are_not_declared() {
 }
 
 #[test]
-fn time_chance_and_messages_are_those_of_one_run() {
+fn retried_script_keeps_its_time_and_seed_and_publishes_once() {
     let cluster = Cluster::start();
     let (mut client, mut listener) = (cluster.connect(1), cluster.connect(2));
     listener.send(&["SUBSCRIBE", "news"]);
-    listener.next(PATIENCE).expect("a confirmation");
-    // With another time or other dice in each run it would never have its key.
+    listener.next(TIMEOUT).expect("a confirmation");
+    // The key depends on the time and a random number. If these changed on each retry, the script
+    // would never hold the lock on its key.
     let script = "local heard = redis.call('publish', 'news', 'first') \
         local key = math.random(1e9) .. ':' .. redis.call('time')[2] \
         redis.call('sadd', key, 1, 2, 3, 4, 5, 6, 7, 8, 9) \
         redis.call('set', KEYS[1], redis.call('spop', key)) redis.call('rename', key, KEYS[2]) return heard";
     assert_eq!(eval(&mut client, script, &["taken", "left"], &[]), "1");
-    let taken = client.say("GET taken");
-    assert_eq!(client.say(&format!("SADD left {}", taken.trim_matches('"'))), "1");
-    assert_eq!(client.say("DBSIZE"), "2");
-    client.say("PUBLISH news second");
+    let taken = client.call("GET taken");
+    assert_eq!(client.call(&format!("SADD left {}", taken.trim_matches('"'))), "1");
+    assert_eq!(client.call("DBSIZE"), "2");
+    client.call("PUBLISH news second");
     for message in ["first", "second"] {
-        assert!(listener.next(PATIENCE).is_some_and(|told| told.contains(message)), "{message}");
+        assert!(listener.next(TIMEOUT).is_some_and(|told| told.contains(message)), "{message}");
     }
-    done(&cluster, &["status", "--verify"]);
+    admin_ok(&cluster, &["status", "--verify"]);
 }
 
 #[test]
-fn a_script_in_a_transaction_goes_with_what_is_watched() {
+fn script_in_a_transaction_respects_watch() {
     let cluster = Cluster::start();
     let (mut client, mut other) = (cluster.connect(1), cluster.connect(2));
     let sha =
@@ -109,12 +111,12 @@ fn a_script_in_a_transaction_goes_with_what_is_watched() {
     let queued =
         ["MULTI", "SET step 5", &format!("EVALSHA {sha} 0"), "ECHO x", "GET watched", "EXEC"];
     let queued = queued.map(String::from);
-    client.say("WATCH watched");
+    client.call("WATCH watched");
     assert_eq!(client.pipeline(&queued)[5], "[OK 5 \"x\" \"5\"]");
-    client.say("WATCH watched");
-    assert_eq!(other.say(&format!("EVALSHA {sha} 0")), "10");
+    client.call("WATCH watched");
+    assert_eq!(other.call(&format!("EVALSHA {sha} 0")), "10");
     assert_eq!(client.pipeline(&queued)[5], "nil");
-    assert_eq!(client.say("GET watched"), "\"10\"");
+    assert_eq!(client.call("GET watched"), "\"10\"");
 }
 
 #[test]
@@ -123,15 +125,15 @@ fn an_endless_script_holds_its_own_keys_only_and_is_killed_from_any_node() {
     let (mut caller, mut other) = (cluster.connect(1), cluster.connect(2));
     let (key, free) = (cluster.key_on(3, "held"), cluster.key_on(1, "free"));
     load_function(&mut caller, ENDLESS);
-    caller.say("CONFIG SET lua-time-limit 50");
-    caller.say(&format!("SET {key} old"));
+    caller.call("CONFIG SET lua-time-limit 50");
+    caller.call(&format!("SET {key} old"));
     for (call, kill, wrong) in
         [(["EVAL", ENDLESS], "SCRIPT", "FUNCTION"), (["FCALL", "f"], "FUNCTION", "SCRIPT")]
     {
         caller.send(&[call[0], call[1], "1", &key]);
         for line in [format!("GET {key}"), format!("MSET {key} x {free} x")] {
-            eventually("its key answers BUSY", PATIENCE, || {
-                other.say(&line).starts_with("-BUSY").then_some(())
+            eventually("its key answers BUSY", TIMEOUT, || {
+                other.call(&line).starts_with("-BUSY").then_some(())
             });
         }
         assert!(
@@ -143,14 +145,14 @@ fn an_endless_script_holds_its_own_keys_only_and_is_killed_from_any_node() {
             "OK"
         );
         assert_eq!(
-            cluster.connect(1).say("FUNCTION STATS").contains("duration_ms"),
+            cluster.connect(1).call("FUNCTION STATS").contains("duration_ms"),
             kill == "FUNCTION"
         );
-        assert!(other.say(&format!("{wrong} KILL")).starts_with("-NOTBUSY"));
-        assert_eq!(other.say(&format!("{kill} KILL")), "OK");
-        let told = caller.next(PATIENCE).expect("an end");
+        assert!(other.call(&format!("{wrong} KILL")).starts_with("-NOTBUSY"));
+        assert_eq!(other.call(&format!("{kill} KILL")), "OK");
+        let told = caller.next(TIMEOUT).expect("an end");
         assert!(told.contains("killed"), "{told}");
-        assert_eq!(other.say(&format!("GET {key}")), "\"old\"");
+        assert_eq!(other.call(&format!("GET {key}")), "\"old\"");
     }
 }
 
@@ -180,16 +182,16 @@ fn a_script_beyond_a_limit_has_no_effect() {
         let told =
             eval(&mut client, &format!("redis.call('set', KEYS[1], 1) {script}"), &["k"], &[]);
         assert!(told.starts_with("-ERR") && told.contains(limit), "{script}: {told}");
-        assert_eq!(client.say("EXISTS k"), "0", "{script}");
+        assert_eq!(client.call("EXISTS k"), "0", "{script}");
     }
     let slow = "#!lua name=slow\nlocal x = '\\0' for _ = 1, 18 do x = x .. x end \
                 local y = x .. 'y' while x < y do end";
-    assert!(show(&client.ask(&["FUNCTION", "LOAD", slow])).contains("timeout"));
-    cluster.wait_at_rest();
+    assert!(show(&client.query(&["FUNCTION", "LOAD", slow])).contains("timeout"));
+    cluster.wait_idle();
 }
 
 #[test]
-fn a_script_finds_many_keys_and_walks_whole_tables() {
+fn script_can_use_many_undeclared_keys_and_scan_tables() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(2);
     eval(&mut client, "for n = 1, 5000 do redis.call('set', 'k' .. n, 'k' .. n + 1) end", &[], &[]);
@@ -200,7 +202,7 @@ fn a_script_finds_many_keys_and_walks_whole_tables() {
         for _, key in ipairs(page[2]) do gone = gone + redis.call('del', key) end \
         until cursor == '0' return {gone, redis.call('dbsize')}";
     assert_eq!(eval(&mut client, delete, &[], &[]), "[1112 3889]");
-    assert_eq!(client.say("DBSIZE"), "3889");
+    assert_eq!(client.call("DBSIZE"), "3889");
 }
 
 #[test]
@@ -213,34 +215,35 @@ fn a_script_that_fails_on_every_guess_gets_its_keys_one_by_one() {
     assert_eq!(eval(&mut client, sum, &[], &[]), "8400");
 }
 
-/// Has an endless function hold a key, until `FUNCTION KILL`.
+/// Starts an endless function that locks `key` until `FUNCTION KILL`, and returns its client.
 pub fn hold(cluster: &Cluster, node: u16, key: &str) -> Client {
     let mut holder = cluster.connect(node);
     load_function(&mut holder, ENDLESS);
     holder.send(&["FCALL", "f", "1", key]);
-    let runs = || cluster.connect(node).say("FUNCTION STATS").contains("duration_ms").then_some(());
-    eventually("the function runs", PATIENCE, runs);
+    let runs =
+        || cluster.connect(node).call("FUNCTION STATS").contains("duration_ms").then_some(());
+    eventually("the function runs", TIMEOUT, runs);
     holder
 }
 
 #[test]
-fn a_script_that_has_waited_for_a_key_sees_all_of_them_as_of_then() {
+fn script_evaluates_expiry_after_its_lock_wait() {
     let cluster = Cluster::start_with("limits: { script_time: 600s, lock_wait: 60s }\n");
     let (held, lease) = (cluster.key_on(3, "held"), cluster.key_on(1, "lease"));
     let (mut caller, mut other) = (cluster.connect(3), cluster.connect(2));
-    caller.say("CONFIG SET lua-time-limit 0");
+    caller.call("CONFIG SET lua-time-limit 0");
     let script =
         "local before = redis.call('exists', KEYS[1]) redis.call('get', ARGV[1]) return before";
     for declared in [&["2", &lease, &held][..], &["1", &lease]] {
         let _holder = hold(&cluster, 3, &held);
-        other.say(&format!("SET {lease} mine PX 400"));
-        other.say("SET later x PX 700");
+        other.call(&format!("SET {lease} mine PX 400"));
+        other.call("SET later x PX 700");
         caller.send(&[&["EVAL", script], declared, &[&held]].concat());
-        eventually("the time is over", PATIENCE, || {
-            (other.say("EXISTS later") == "0").then_some(())
+        eventually("the time is over", TIMEOUT, || {
+            (other.call("EXISTS later") == "0").then_some(())
         });
-        assert_eq!(other.say("FUNCTION KILL"), "OK");
-        assert_eq!(caller.next(PATIENCE).as_deref(), Some("0"));
+        assert_eq!(other.call("FUNCTION KILL"), "OK");
+        assert_eq!(caller.next(TIMEOUT).as_deref(), Some("0"));
     }
 }
 
@@ -251,7 +254,7 @@ fn keys_that_a_script_has_listed_do_not_expire_under_it() {
     eval(&mut client, "for n = 1, 1000 do redis.call('set', 'k' .. n, 1, 'px', n) end", &[], &[]);
     let sum = "local sum = 0 for _, key in ipairs(redis.call('keys', 'k*')) do \
         sum = sum + redis.call('get', key) end return sum";
-    eventually("all have expired", PATIENCE, || {
+    eventually("all have expired", TIMEOUT, || {
         let told = eval(&mut client, sum, &[], &[]);
         (told.parse::<u64>().expect(&told) == 0).then_some(())
     });
@@ -262,24 +265,24 @@ fn a_transaction_whose_script_cannot_be_run_does_nothing() {
     let mut cluster = Cluster::start_in_memory_with("limits: { script_time: 600s }\n");
     let (mut client, key) = (cluster.connect(2), cluster.key_on(2, "k"));
     let reader = load(&mut client, "return redis.call('get', 'held')");
-    client.say("CONFIG SET lua-time-limit 50");
+    client.call("CONFIG SET lua-time-limit 50");
     let mut refused_with = |sha: &str, error: &str| {
         let queued = ["MULTI", &format!("INCR {key}"), &format!("EVALSHA {sha} 0"), "EXEC"];
         let told = client.pipeline(&queued.map(String::from));
         assert!(told[3].starts_with(error), "{told:?}");
-        assert_eq!(client.say(&format!("EXISTS {key}")), "0");
+        assert_eq!(client.call(&format!("EXISTS {key}")), "0");
     };
     let _holder = hold(&cluster, 2, "held");
     refused_with(&reader, "-BUSY");
-    cluster.connect(2).say("FUNCTION KILL");
-    // It has the catalog.
+    cluster.connect(2).call("FUNCTION KILL");
+    // Node 1 holds the script catalog.
     cluster.kill(1);
     cluster.wait_log(2, &["lost node 1"]);
     refused_with(&"0".repeat(40), "-CLUSTERDOWN");
 }
 
 #[test]
-fn a_key_out_of_reach_fails_only_the_calls_that_touch_it() {
+fn unavailable_key_fails_only_the_calls_that_access_it() {
     let mut cluster = Cluster::start_in_memory();
     let (near, far) = (cluster.key_on(2, "k"), cluster.key_on(3, "k"));
     let (mut client, count) = (cluster.connect(1), "return redis.call('incr', ARGV[1])");
@@ -323,15 +326,15 @@ fn locked_key_does_not_delay_the_earlier_calls_of_a_pipeline() {
     let (near, far, held) =
         (cluster.key_on(1, "k"), cluster.key_on(2, "k"), cluster.key_on(3, "k"));
     let mut client = cluster.connect(1);
-    client.say("CONFIG SET lua-time-limit 0");
+    client.call("CONFIG SET lua-time-limit 0");
     let sha = load(&mut client, "return redis.call('incr', KEYS[1])");
     let _holder = hold(&cluster, 1, &held);
     let mut stream = dial(cluster.ports(1).client);
     let calls = format!("EVALSHA {sha} 2 {near} {far}\r\nEVALSHA {sha} 2 {far} {held}\r\n");
     stream.write_all(calls.as_bytes()).unwrap();
     expect(&mut stream, ":1\r\n");
-    assert_eq!(client.say(&format!("GET {near}")), "\"1\"");
-    assert_eq!(client.say("FUNCTION KILL"), "OK");
+    assert_eq!(client.call(&format!("GET {near}")), "\"1\"");
+    assert_eq!(client.call("FUNCTION KILL"), "OK");
     expect(&mut stream, ":1\r\n");
 }
 
@@ -339,7 +342,7 @@ fn locked_key_does_not_delay_the_earlier_calls_of_a_pipeline() {
 fn runaway_scripts_do_not_fail_long_scripts_on_other_keys() {
     let cluster = Cluster::start_in_memory_with("limits: { script_time: 600s }\n");
     let mut client = cluster.connect(1);
-    client.say("CONFIG SET lua-time-limit 50");
+    client.call("CONFIG SET lua-time-limit 50");
     let mut runaways = Vec::new();
     // The last round occupies all general Runners.
     for key in cluster.keys_on(1, "held", 4) {
@@ -347,15 +350,13 @@ fn runaway_scripts_do_not_fail_long_scripts_on_other_keys() {
         let (mut runaway, before) = (cluster.connect(1), warnings());
         runaway.send(&["EVAL", ENDLESS, "1", &key]);
         runaways.push(runaway);
-        eventually("the script exceeds the limit", PATIENCE, || {
-            (warnings() > before).then_some(())
-        });
+        eventually("the script exceeds the limit", TIMEOUT, || (warnings() > before).then_some(()));
         let long = "for _ = 1, 1e6 do end return redis.call('incr', KEYS[1])";
         assert_eq!(eval(&mut client, long, &["free"], &[]), runaways.len().to_string());
     }
-    assert_eq!(cluster.connect(2).say("SCRIPT KILL"), "OK");
+    assert_eq!(cluster.connect(2).call("SCRIPT KILL"), "OK");
     for mut runaway in runaways {
-        assert!(runaway.next(PATIENCE).is_some_and(|reply| reply.contains("killed")));
+        assert!(runaway.next(TIMEOUT).is_some_and(|reply| reply.contains("killed")));
     }
 }
 
@@ -363,15 +364,15 @@ fn runaway_scripts_do_not_fail_long_scripts_on_other_keys() {
 fn kill_spares_scripts_below_the_time_limit_while_another_exceeds_it() {
     let cluster = Cluster::start_in_memory_with("limits: { script_time: 600s }\n");
     let mut client = cluster.connect(1);
-    client.say("CONFIG SET lua-time-limit 50");
-    cluster.connect(2).say("CONFIG SET lua-time-limit 600000");
+    client.call("CONFIG SET lua-time-limit 50");
+    cluster.connect(2).call("CONFIG SET lua-time-limit 600000");
     let (mut overdue, mut recent) = (hold(&cluster, 1, "overdue"), hold(&cluster, 2, "recent"));
     cluster.wait_log(1, &["its keys answer BUSY"]);
-    assert_eq!(client.say("FUNCTION KILL"), "OK");
-    assert!(overdue.next(PATIENCE).is_some_and(|reply| reply.contains("killed")));
-    assert!(cluster.connect(2).say("FUNCTION STATS").contains("duration_ms"));
-    assert_eq!(client.say("FUNCTION KILL"), "OK");
-    assert!(recent.next(PATIENCE).is_some_and(|reply| reply.contains("killed")));
+    assert_eq!(client.call("FUNCTION KILL"), "OK");
+    assert!(overdue.next(TIMEOUT).is_some_and(|reply| reply.contains("killed")));
+    assert!(cluster.connect(2).call("FUNCTION STATS").contains("duration_ms"));
+    assert_eq!(client.call("FUNCTION KILL"), "OK");
+    assert!(recent.next(TIMEOUT).is_some_and(|reply| reply.contains("killed")));
 }
 
 /// Unpatched Lua hashes these strings alike, and needs minutes to intern them.
@@ -384,7 +385,7 @@ fn similar_strings_do_not_exhaust_the_script_time() {
 }
 
 #[test]
-fn scripts_do_not_stretch_values_beyond_the_limit_of_memory() {
+fn scripts_cannot_grow_values_beyond_the_memory_limit() {
     for others_a_node in [0, 1] {
         let cluster = Cluster::start_with("limits: { memory: 32MiB }\n");
         let (mut client, others) =
@@ -403,15 +404,15 @@ fn replicas_do_not_repeat_the_work_of_a_long_script() {
     let (mut client, mut listener) = (cluster.connect(1), cluster.connect(1));
     let list = cluster.key_on(1, "list");
     eval(&mut client, "for n = 1, 20000 do redis.call('rpush', KEYS[1], n) end", &[&list], &[]);
-    client.say("CONFIG SET notify-keyspace-events El");
+    client.call("CONFIG SET notify-keyspace-events El");
     listener.send(&["PSUBSCRIBE", "__keyevent@0__:*"]);
-    listener.next(PATIENCE).expect("a confirmation");
+    listener.next(TIMEOUT).expect("a confirmation");
     let toil = "for n = 20000, 12001, -1 do redis.call('lrem', KEYS[1], 1, n) end return 1";
     assert_eq!(eval(&mut client, toil, &[&list], &[]), "1");
-    assert_eq!(client.say(&format!("RPOP {list}")), "\"12000\"");
-    let first = listener.next(PATIENCE).expect("an event");
+    assert_eq!(client.call(&format!("RPOP {list}")), "\"12000\"");
+    let first = listener.next(TIMEOUT).expect("an event");
     assert!(first.contains("rpop"), "the commands were run again: {first}");
-    done(&cluster, &["status", "--verify"]);
+    admin_ok(&cluster, &["status", "--verify"]);
 }
 
 #[test]
@@ -419,14 +420,14 @@ fn scripts_that_took_effect_publish_though_their_client_reads_no_reply() {
     let cluster = Cluster::start();
     let (mut client, mut listener) = (cluster.connect(1), cluster.connect(2));
     listener.send(&["SUBSCRIBE", "news"]);
-    listener.next(PATIENCE).expect("a confirmation");
+    listener.next(TIMEOUT).expect("a confirmation");
     let script =
         "redis.call('publish', 'news', redis.call('incr', KEYS[1])) return string.rep('x', 7e4)";
     let calls = format!("EVALSHA {} 2 a b\r\n", load(&mut client, script)).repeat(10);
     dial(cluster.ports(1).client).write_all(calls.as_bytes()).unwrap();
-    listener.next(PATIENCE).expect("the first message");
-    let count: usize = client.say("INCRBY a 0").parse().unwrap();
-    assert!((1..count).all(|_| listener.next(PATIENCE).is_some()));
+    listener.next(TIMEOUT).expect("the first message");
+    let count: usize = client.call("INCRBY a 0").parse().unwrap();
+    assert!((1..count).all(|_| listener.next(TIMEOUT).is_some()));
 }
 
 #[test]
@@ -437,54 +438,56 @@ fn without_memory_a_script_may_delete_and_not_add() {
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
     cluster
         .ids()
-        .for_each(|id| assert_eq!(cluster.connect(id).say("CONFIG SET maxmemory 1"), "OK"));
+        .for_each(|id| assert_eq!(cluster.connect(id).call("CONFIG SET maxmemory 1"), "OK"));
     let add = "for _, key in ipairs(KEYS) do redis.call('append', key, 'x') end return 1";
     for keys in [&keys[..1], &keys[..]] {
         assert!(eval(&mut client, add, keys, &[]).starts_with("-OOM"));
         assert_eq!(eval(&mut client, &format!("#!lua flags=allow-oom\n{add}"), keys, &[]), "1");
     }
-    assert_eq!(client.say(&format!("GET {}", keys[0])), "\"1xx\"");
+    assert_eq!(client.call(&format!("GET {}", keys[0])), "\"1xx\"");
     assert_eq!(eval(&mut client, "return redis.call('del', unpack(KEYS))", &keys, &[]), "3");
 }
 
 #[test]
-fn all_nodes_know_what_one_was_given_and_forget_it_together() {
+fn script_loads_and_flushes_apply_to_all_nodes() {
     let cluster = Cluster::start();
     let mut clients: Vec<Client> = (0..6).map(|number| cluster.connect(number % 3 + 1)).collect();
     let call = "EVALSHA e0e1f9fabfc9d4800c877a703b823ac0578ff8db 1 k";
     for round in 0..3 {
         eval(&mut clients[round], "return 1", &[], &[]);
-        clients.iter_mut().for_each(|client| assert_eq!(client.say(call), "1"));
-        clients[round].say("SCRIPT FLUSH");
-        clients.iter_mut().for_each(|client| assert!(client.say(call).starts_with("-NOSCRIPT")));
+        clients.iter_mut().for_each(|client| assert_eq!(client.call(call), "1"));
+        clients[round].call("SCRIPT FLUSH");
+        clients.iter_mut().for_each(|client| assert!(client.call(call).starts_with("-NOSCRIPT")));
     }
     for round in 0..3 {
         load_function(&mut clients[round], &format!("return {round}"));
         clients
             .iter_mut()
-            .for_each(|client| assert_eq!(client.say("FCALL f 1 k"), round.to_string()));
+            .for_each(|client| assert_eq!(client.call("FCALL f 1 k"), round.to_string()));
     }
 }
 
 #[test]
-fn functions_outlive_restarts_lost_disks_and_their_cluster() {
+fn functions_survive_restart_disk_loss_and_restore() {
     let mut cluster = Cluster::start();
     load_function(&mut cluster.connect(2), "return redis.call('incr', KEYS[1])");
-    assert_eq!(cluster.connect(1).say("FLUSHALL"), "OK");
-    done(&cluster, &["snapshot"]);
+    assert_eq!(cluster.connect(1).call("FLUSHALL"), "OK");
+    admin_ok(&cluster, &["snapshot"]);
     cluster.ids().for_each(|id| cluster.kill(id));
     std::fs::remove_dir_all(cluster.data(1)).unwrap();
     cluster.start_all();
-    eventually("the wiped node leads the catalog again", 3 * PATIENCE, || {
-        // The slot of the empty key is the first.
-        (cluster.leader_now("", 1) == Some(1)).then_some(())
+    eventually("the wiped node leads the catalog again", 3 * TIMEOUT, || {
+        // The empty key hashes to slot 0, so it is in the catalog's partition.
+        (cluster.current_leader("", 1) == Some(1)).then_some(())
     });
-    cluster.ids().for_each(|id| assert_eq!(cluster.connect(id).say("FCALL f 1 k"), id.to_string()));
+    cluster
+        .ids()
+        .for_each(|id| assert_eq!(cluster.connect(id).call("FCALL f 1 k"), id.to_string()));
 
     let folder = tempfile::tempdir().unwrap();
     let backup = folder.path().join("backup").display().to_string();
-    assert!(done(&cluster, &["backup", &backup]).contains("backed up 1 keys"));
+    assert!(admin_ok(&cluster, &["backup", &backup]).contains("backed up 1 keys"));
     let other = Cluster::start_in_memory();
-    done(&other, &["restore", &backup]);
-    assert_eq!(other.connect(3).say("FCALL f 1 k"), "4");
+    admin_ok(&other, &["restore", &backup]);
+    assert_eq!(other.connect(3).call("FCALL f 1 k"), "4");
 }

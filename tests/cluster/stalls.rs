@@ -1,7 +1,7 @@
 //! One connection between two nodes stalls, and requests arrive after their sender has abandoned them.
 
 use crate::harness::network::Connection;
-use crate::harness::{Cluster, PATIENCE, eventually, partition_of};
+use crate::harness::{Cluster, TIMEOUT, eventually, partition_of};
 use std::time::Duration;
 
 /// The time in which a node sends at least two pings, which renews its serving lease.
@@ -15,25 +15,25 @@ fn a_write_that_arrives_after_its_unknown_reply_is_not_executed() {
     cluster.network().stall(1, 2, Connection::Data, true);
     one.send(&["SET", &key, "old"]);
     cluster.pause(2);
-    let reply = one.next(PATIENCE).expect("a reply");
-    eventually("the next leader takes a write", PATIENCE, || {
-        (three.say(&format!("SET {key} new")) == "OK").then_some(())
+    let reply = one.next(TIMEOUT).expect("a reply");
+    eventually("the next leader takes a write", TIMEOUT, || {
+        (three.call(&format!("SET {key} new")) == "OK").then_some(())
     });
     cluster.resume(2);
 
     // Node 1 cannot replicate to node 2, so the leadership returns by way of node 3.
-    eventually("node 2 leads again", PATIENCE, || {
-        one.say(&format!("CLUSTER TRANSFER {} 3", partition_of(&key)));
-        three.say(&format!("CLUSTER TRANSFER {} 2", partition_of(&key)));
-        (cluster.leader_now(&key, 1) == Some(2)).then_some(())
+    eventually("node 2 leads again", TIMEOUT, || {
+        one.call(&format!("CLUSTER TRANSFER {} 3", partition_of(&key)));
+        three.call(&format!("CLUSTER TRANSFER {} 2", partition_of(&key)));
+        (cluster.current_leader(&key, 1) == Some(2)).then_some(())
     });
     std::thread::sleep(LEASE_RENEWAL);
     cluster.network().heal();
     // This write follows the stalled one, on the connection and in the partition's log.
-    eventually("node 1 reaches node 2", PATIENCE, || {
-        (one.say(&format!("SET {{{key}}}:after x")) == "OK").then_some(())
+    eventually("node 1 reaches node 2", TIMEOUT, || {
+        (one.call(&format!("SET {{{key}}}:after x")) == "OK").then_some(())
     });
-    assert_eq!(three.say(&format!("GET {key}")), "\"new\"", "the first reply was {reply}");
+    assert_eq!(three.call(&format!("GET {key}")), "\"new\"", "the first reply was {reply}");
 }
 
 #[test]
@@ -42,14 +42,14 @@ fn a_write_that_waits_for_a_lock_is_not_executed_after_its_unknown_reply() {
     let key = cluster.key_led_by(2, "locked");
     let [mut script, mut reader, mut admin] = [2; 3].map(|id| cluster.connect(id));
     script.send(&["EVAL", "redis.call('set', KEYS[1], 'x') while true do end", "1", &key]);
-    eventually("the script holds the key", PATIENCE, || {
+    eventually("the script holds the key", TIMEOUT, || {
         reader.send(&["GET", &key]);
         reader.next(Duration::from_millis(300)).is_none().then_some(())
     });
     let mut writer = cluster.connect(1);
     let reply = std::thread::scope(|scope| {
-        let reply = scope.spawn(|| writer.say(&format!("SET {key} late")));
-        eventually("the write waits for the lock", PATIENCE, || {
+        let reply = scope.spawn(|| writer.call(&format!("SET {key} late")));
+        eventually("the write waits for the lock", TIMEOUT, || {
             let waiting = cluster.status(2)?["now"]["waiting"].as_u64()?;
             (waiting >= 2 || reply.is_finished()).then_some(())
         });
@@ -57,9 +57,9 @@ fn a_write_that_waits_for_a_lock_is_not_executed_after_its_unknown_reply() {
         reply.join().expect("a reply")
     });
     assert!(reply.starts_with('-'), "{reply}");
-    admin.say("SCRIPT KILL");
-    let value = eventually("the key is free", PATIENCE, || {
-        let value = admin.say(&format!("GETDEL {key}"));
+    admin.call("SCRIPT KILL");
+    let value = eventually("the key is free", TIMEOUT, || {
+        let value = admin.call(&format!("GETDEL {key}"));
         (!value.starts_with('-')).then_some(value)
     });
     assert_eq!(value, "nil", "the write's reply was {reply}");
@@ -71,12 +71,12 @@ fn a_stalled_connection_is_replaced(from: u16, to: u16, connection: Connection) 
     let keys = [2, 3].map(|id| cluster.key_led_by(id, "stalled"));
     let mut client = cluster.connect(1);
     cluster.network().stall(from, to, connection, true);
-    let reply = client.say(&format!("MSET {} 1 {} 1", keys[0], keys[1]));
+    let reply = client.call(&format!("MSET {} 1 {} 1", keys[0], keys[1]));
     assert!(reply == "OK" || reply.starts_with('-'), "no reply: {reply}");
     let name = format!("{connection:?}").to_lowercase();
     cluster.wait_log(to, &[&format!("lost node {from}: the {name} connection was silent")]);
-    eventually("both keys are writable", PATIENCE, || client.mset_all(&keys, "2").ok());
-    cluster.wait_at_rest();
+    eventually("both keys are writable", TIMEOUT, || client.mset_all(&keys, "2").ok());
+    cluster.wait_idle();
 }
 
 #[test]

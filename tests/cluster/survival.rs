@@ -1,7 +1,7 @@
 //! Unusual state survives snapshots, restarts, backups and restores, and is equal on all replicas.
 
-use crate::harness::{Client, Cluster, PARTITIONS, PATIENCE, eventually, partition_of, show};
-use crate::operations::done;
+use crate::harness::{Client, Cluster, PARTITIONS, TIMEOUT, eventually, partition_of, show};
+use crate::operations::admin_ok;
 use quorate_base::ids::PartitionId;
 use quorate_store::pages::{BLOCK_BYTES, checksum};
 use quorate_store::value::Encoding;
@@ -39,8 +39,8 @@ fn snapshot_and_kill(cluster: &mut Cluster, key: &str) -> Snapshot {
             && number.and_then(|number| number.parse().ok()) == Some(partition_of(key))
     };
     let before = names();
-    done(cluster, &["snapshot"]);
-    eventually("a new snapshot replaces the old one", PATIENCE, || {
+    admin_ok(cluster, &["snapshot"]);
+    eventually("a new snapshot replaces the old one", TIMEOUT, || {
         let now: Vec<String> = names().into_iter().filter(is_of_key).collect();
         (now.len() == 1 && !before.contains(&now[0])).then_some(())
     });
@@ -52,7 +52,7 @@ fn snapshot_and_kill(cluster: &mut Cluster, key: &str) -> Snapshot {
 #[test]
 fn only_administrators_restore_native_payloads() {
     let mut cluster = single_node("");
-    assert_eq!(cluster.connect(1).say("ACL SETUSER app on >secret ~app:* +@write +eval"), "OK");
+    assert_eq!(cluster.connect(1).call("ACL SETUSER app on >secret ~app:* +@write +eval"), "OK");
     let connect = |user: &str| {
         let url = format!("redis://{user}127.0.0.1:{}/", cluster.ports(1).client);
         redis::Client::open(url).unwrap().get_connection().unwrap()
@@ -75,10 +75,10 @@ fn only_administrators_restore_native_payloads() {
     }
 
     restore("RESTORE-NATIVE").exec(&mut admin).unwrap();
-    assert_eq!(cluster.connect(1).say("XADD app:s 5-0 f v"), "\"5-0\"");
+    assert_eq!(cluster.connect(1).call("XADD app:s 5-0 f v"), "\"5-0\"");
     snapshot_and_kill(&mut cluster, "app:s");
     cluster.start_all();
-    assert_eq!(cluster.connect(1).say("XLEN app:s"), "1");
+    assert_eq!(cluster.connect(1).call("XLEN app:s"), "1");
 }
 
 /// Rewrites a snapshot so that the string under `key` claims to be a set. All checksums stay correct.
@@ -106,7 +106,7 @@ fn make_unreadable(snapshots: &Snapshots, snapshot: &Snapshot, key: &str) {
 #[test]
 fn an_operator_can_start_a_node_without_an_unreadable_key() {
     let mut cluster = single_node("");
-    assert_eq!(cluster.connect(1).say("MSET {a}bad value {a}good value"), "OK");
+    assert_eq!(cluster.connect(1).call("MSET {a}bad value {a}good value"), "OK");
     let snapshot = snapshot_and_kill(&mut cluster, "{a}bad");
     make_unreadable(&snapshots(&cluster), &snapshot, "{a}bad");
 
@@ -115,21 +115,21 @@ fn an_operator_can_start_a_node_without_an_unreadable_key() {
     cluster.wait_log(1, &["key \"{a}bad\" of table 0 is unreadable", "--skip-unreadable-keys"]);
     cluster.kill(1);
 
-    cluster.spawn_by(1, |command| _ = command.arg("--skip-unreadable-keys"));
+    cluster.spawn_customised(1, |command| _ = command.arg("--skip-unreadable-keys"));
     cluster.wait_ready(1);
     cluster.wait_log(1, &["{a}bad", "was dropped"]);
-    assert_eq!(cluster.connect(1).say("DEL {a}bad"), "0");
+    assert_eq!(cluster.connect(1).call("DEL {a}bad"), "0");
     snapshot_and_kill(&mut cluster, "{a}bad");
 
     cluster.start_all();
-    assert_eq!(cluster.connect(1).say("MGET {a}bad {a}good"), "[nil \"value\"]");
+    assert_eq!(cluster.connect(1).call("MGET {a}bad {a}good"), "[nil \"value\"]");
 }
 
 #[test]
 fn a_backup_with_elements_at_the_size_limit_is_restored() {
     let cluster = single_node("limits: { value: 4096 }\n");
     let (mut client, longest) = (cluster.connect(1), "x".repeat(4096));
-    assert_eq!(client.say(&format!("HSET h {longest} {longest}")), "1");
+    assert_eq!(client.call(&format!("HSET h {longest} {longest}")), "1");
     for name in ["one", "two"] {
         // The comment does not compress, so the payload of both libraries exceeds the limit.
         let noise: String = (1..240u64)
@@ -138,25 +138,25 @@ fn a_backup_with_elements_at_the_size_limit_is_restored() {
         let text = format!(
             "#!lua name={name}\nredis.register_function('{name}', function() return 7 end) --{noise}"
         );
-        client.ask(&["FUNCTION", "LOAD", &text]).unwrap();
+        client.query(&["FUNCTION", "LOAD", &text]).unwrap();
     }
     let folder = tempfile::TempDir::new().unwrap();
     let backup = folder.path().join("backup");
-    done(&cluster, &["backup", backup.to_str().unwrap()]);
-    assert_eq!(client.say("FUNCTION FLUSH"), "OK");
-    done(&cluster, &["restore", backup.to_str().unwrap(), "--force"]);
-    assert_eq!(client.say(&format!("HSTRLEN h {longest}")), "4096");
-    assert_eq!([client.say("FCALL one 0"), client.say("FCALL two 0")], ["7", "7"]);
+    admin_ok(&cluster, &["backup", backup.to_str().unwrap()]);
+    assert_eq!(client.call("FUNCTION FLUSH"), "OK");
+    admin_ok(&cluster, &["restore", backup.to_str().unwrap(), "--force"]);
+    assert_eq!(client.call(&format!("HSTRLEN h {longest}")), "4096");
+    assert_eq!([client.call("FCALL one 0"), client.call("FCALL two 0")], ["7", "7"]);
 }
 
 #[test]
 fn all_replicas_use_the_stream_node_size_of_the_receiving_node() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);
-    assert_eq!(client.say("CONFIG SET stream-node-max-entries 10"), "OK");
-    assert_eq!(cluster.connect(2).say("CONFIG SET stream-node-max-entries 3"), "OK");
+    assert_eq!(client.call("CONFIG SET stream-node-max-entries 10"), "OK");
+    assert_eq!(cluster.connect(2).call("CONFIG SET stream-node-max-entries 3"), "OK");
     let add = |key: &str| vec![format!("XADD {key} * f v"); 30];
-    let trim = |client: &mut Client, key: &str| client.say(&format!("XTRIM {key} MAXLEN ~ 5"));
+    let trim = |client: &mut Client, key: &str| client.call(&format!("XTRIM {key} MAXLEN ~ 5"));
 
     let plain = cluster.key_led_by(2, "plain");
     client.pipeline(&add(&plain));
@@ -167,8 +167,8 @@ fn all_replicas_use_the_stream_node_size_of_the_receiving_node() {
 
     let scripted = cluster.key_led_by(1, "scripted");
     let script = "for i = 1, 30 do redis.call('XADD', KEYS[1], '*', 'f', 'v') end";
-    client.ask(&["EVAL", script, "1", &scripted]).unwrap();
+    client.query(&["EVAL", script, "1", &scripted]).unwrap();
     assert_eq!(trim(&mut client, &scripted), "20");
 
-    done(&cluster, &["status", "--verify"]);
+    admin_ok(&cluster, &["status", "--verify"]);
 }

@@ -1,14 +1,14 @@
-//! MULTI, EXEC and WATCH over keys of all nodes.
+//! Tests of `MULTI`, `EXEC` and `WATCH` with keys on all nodes.
 
-use crate::harness::{Client, Cluster, PATIENCE, StopAtEnd, dial, eventually, expect};
+use crate::harness::{Client, Cluster, StopOnDrop, TIMEOUT, dial, eventually, expect};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 fn multi(client: &mut Client, commands: &[String]) -> String {
-    assert_eq!(client.say("MULTI"), "OK");
+    assert_eq!(client.call("MULTI"), "OK");
     for command in commands {
-        assert_eq!(client.say(command), "QUEUED", "{command}");
+        assert_eq!(client.call(command), "QUEUED", "{command}");
     }
-    client.say("EXEC")
+    client.call("EXEC")
 }
 
 #[test]
@@ -18,7 +18,7 @@ fn exec_spans_nodes_and_answers_in_order() {
     let [a, b, c] = &keys[..] else { panic!("a key a node") };
     for node in cluster.ids() {
         let mut client = cluster.connect(node);
-        client.say(&format!("DEL {a} {b} {c}"));
+        client.call(&format!("DEL {a} {b} {c}"));
         let commands = [
             format!("SET {a} 1"),
             format!("INCR {b}"),
@@ -34,12 +34,12 @@ fn exec_spans_nodes_and_answers_in_order() {
             let at = rest.find(word).unwrap_or_else(|| panic!("{word} in {reply}"));
             rest = &rest[at + word.len()..];
         }
-        assert_eq!(cluster.connect(node % 3 + 1).say(&format!("GET {a}")), "\"1\"");
+        assert_eq!(cluster.connect(node % 3 + 1).call(&format!("GET {a}")), "\"1\"");
     }
 }
 
 #[test]
-fn a_command_that_fails_fails_alone() {
+fn failed_command_does_not_abort_exec() {
     let cluster = Cluster::start();
     let keys = cluster.keys_everywhere("alone", 1);
     let mut stream = dial(cluster.ports(1).client);
@@ -52,7 +52,7 @@ fn a_command_that_fails_fails_alone() {
 }
 
 #[test]
-fn a_result_that_needs_keys_of_several_nodes_is_one_with_the_rest() {
+fn cross_node_msetnx_is_ordered_within_exec() {
     let cluster = Cluster::start();
     let keys = cluster.keys_everywhere("gather", 1);
     let mut client = cluster.connect(1);
@@ -66,7 +66,7 @@ fn a_result_that_needs_keys_of_several_nodes_is_one_with_the_rest() {
 }
 
 #[test]
-fn a_watched_key_that_changes_anyhow_stops_exec() {
+fn any_change_to_a_watched_key_aborts_exec() {
     let cluster = Cluster::start();
     let key = cluster.key_on(3, "watched");
     let other = cluster.key_on(2, "other");
@@ -85,42 +85,42 @@ fn a_watched_key_that_changes_anyhow_stops_exec() {
     for (how, commands) in changes {
         let (mut watcher, mut writer) = (cluster.connect(1), cluster.connect(2));
         writer.mset_all(&[&key, &other], "1").unwrap();
-        assert_eq!(watcher.say(&format!("WATCH {other} {key}")), "OK");
+        assert_eq!(watcher.call(&format!("WATCH {other} {key}")), "OK");
         for command in *commands {
             let command = command.replace('K', &key).replace('O', &other);
             let command = if *how == "flushed" { "FLUSHALL".to_owned() } else { command };
-            writer.say(&command);
+            writer.call(&command);
         }
         let reply = multi(&mut watcher, &[format!("SET {other} executed")]);
         assert_eq!(reply, "nil", "{how}");
-        assert_ne!(writer.say(&format!("GET {other}")), "executed", "{how}");
-        // EXEC has forgotten the keys.
+        assert_ne!(writer.call(&format!("GET {other}")), "executed", "{how}");
+        // The failed `EXEC` cleared the watched keys.
         let reply = multi(&mut watcher, &[format!("SET {other} executed")]);
         assert!(reply.contains("OK"), "{how}: {reply}");
     }
 }
 
 #[test]
-fn a_watched_key_that_stays_lets_exec_through() {
+fn unchanged_watched_key_does_not_abort_exec() {
     let cluster = Cluster::start();
     let key = cluster.key_on(3, "watched");
     let mut writer = cluster.connect(2);
-    writer.say(&format!("SET {key} 1"));
+    writer.call(&format!("SET {key} 1"));
     for (how, command) in [
         ("read", format!("GET {key}")),
         ("a missing key deleted", "DEL nosuch".into()),
         ("a write that failed", format!("SETNX {key} 2")),
     ] {
         let mut watcher = cluster.connect(1);
-        watcher.say(&format!("WATCH {key} nosuch"));
-        writer.say(&command);
+        watcher.call(&format!("WATCH {key} nosuch"));
+        writer.call(&command);
         let reply = multi(&mut watcher, &[format!("GET {key}")]);
         assert!(reply.contains('1'), "{how}: {reply}");
     }
     let mut watcher = cluster.connect(1);
-    watcher.say(&format!("WATCH {key}"));
-    watcher.say("UNWATCH");
-    writer.say(&format!("SET {key} 7"));
+    watcher.call(&format!("WATCH {key}"));
+    watcher.call("UNWATCH");
+    writer.call(&format!("SET {key} 7"));
     let reply = multi(&mut watcher, &[format!("GET {key}")]);
     assert!(reply.contains('7'), "{reply}");
 }
@@ -130,17 +130,18 @@ fn a_watched_key_that_expires_has_changed() {
     let cluster = Cluster::start();
     let key = cluster.key_on(2, "brief");
     let (mut watcher, mut reader) = (cluster.connect(1), cluster.connect(3));
-    reader.say(&format!("SET {key} 1 PX 60"));
-    assert_eq!(watcher.say(&format!("WATCH {key}")), "OK");
-    eventually("the key expires", PATIENCE, || {
-        (reader.say(&format!("EXISTS {key}")) == "0").then_some(())
+    reader.call(&format!("SET {key} 1 PX 60"));
+    assert_eq!(watcher.call(&format!("WATCH {key}")), "OK");
+    eventually("the key expires", TIMEOUT, || {
+        (reader.call(&format!("EXISTS {key}")) == "0").then_some(())
     });
     assert_eq!(multi(&mut watcher, &["PING".into()]), "nil");
 }
 
-/// Nothing removes the watched key: the one that tells the time lies beside it.
+/// No command touches the watched key and so removes it. The test polls a second key with the same
+/// TTL instead.
 #[test]
-fn a_watched_key_that_has_expired_has_changed_though_nobody_looked() {
+fn watched_key_that_expires_without_access_aborts_exec() {
     for cluster in [Cluster::start(), Cluster::start_in_memory()] {
         let keys = cluster.keys_on(2, "brief", 3);
         let [key, clock, done] = &keys[..] else { panic!("three keys") };
@@ -154,44 +155,45 @@ fn a_watched_key_that_has_expired_has_changed_though_nobody_looked() {
         ];
         for queue in &queues {
             reader.pipeline(&[format!("SET {key} 1 PX 80"), format!("SET {clock} 1 PX 80")]);
-            assert_eq!(watcher.say(&format!("WATCH {key}")), "OK");
-            eventually("its time has come", PATIENCE, || {
-                (reader.say(&format!("EXISTS {clock}")) == "0").then_some(())
+            assert_eq!(watcher.call(&format!("WATCH {key}")), "OK");
+            eventually("its time has come", TIMEOUT, || {
+                (reader.call(&format!("EXISTS {clock}")) == "0").then_some(())
             });
             assert_eq!(multi(&mut watcher, queue), "nil", "{queue:?}");
         }
-        assert_eq!(reader.say(&format!("EXISTS {done} {other}")), "0");
+        assert_eq!(reader.call(&format!("EXISTS {done} {other}")), "0");
     }
 }
 
 #[test]
-fn what_had_expired_when_it_was_watched_has_not_changed() {
+fn key_that_expired_before_watch_does_not_abort_exec() {
     let cluster = Cluster::start();
     let key = cluster.key_on(2, "past");
     let (mut watcher, mut writer) = (cluster.connect(1), cluster.connect(3));
     for _ in 0..4 {
-        writer.say(&format!("SET {key} 1 PX 1"));
-        eventually("it expires", PATIENCE, || {
-            watcher.say(&format!("WATCH {key}"));
+        writer.call(&format!("SET {key} 1 PX 1"));
+        eventually("it expires", TIMEOUT, || {
+            watcher.call(&format!("WATCH {key}"));
             let seen = multi(&mut watcher, &[format!("GET {key}")]);
             assert!(["[nil]", "nil", "[\"1\"]"].contains(&seen.as_str()), "{seen}");
             (seen == "[nil]").then_some(())
         });
     }
-    // A set in the past is a change even of a key that is not there.
-    writer.say(&format!("DEL {key}"));
-    watcher.say(&format!("WATCH {key}"));
-    writer.say(&format!("SET {key} 1 PXAT 1000"));
+    // A `SET` with an expiry in the past counts as a change, even if the key did not exist.
+    writer.call(&format!("DEL {key}"));
+    watcher.call(&format!("WATCH {key}"));
+    writer.call(&format!("SET {key} 1 PXAT 1000"));
     assert_eq!(multi(&mut watcher, &[format!("GET {key}")]), "nil");
 }
 
-/// Who watches takes bounded memory that is counted, gives it back, and harms no other watcher.
+/// Watched keys use bounded memory that is accounted for and released. A client that hits the limit
+/// does not affect other watchers.
 #[test]
-fn watched_keys_are_counted_bounded_and_forgotten() {
+fn watched_keys_are_counted_bounded_and_released() {
     let cluster = Cluster::start_in_memory();
     let watched = |cluster: &Cluster| -> u64 {
         let of = |node| {
-            let info = cluster.connect(node).say("INFO clients");
+            let info = cluster.connect(node).call("INFO clients");
             let (_, figure) = info.split_once("total_watched_keys:").expect("the field");
             figure.split("\\r").next().unwrap().parse::<u64>().unwrap()
         };
@@ -199,38 +201,38 @@ fn watched_keys_are_counted_bounded_and_forgotten() {
     };
     let used = |cluster: &Cluster| -> u64 {
         let of = |node| {
-            let info = cluster.connect(node).say("INFO memory");
+            let info = cluster.connect(node).call("INFO memory");
             let (_, figure) = info.split_once("used_memory:").expect("the field");
             figure.split("\\r").next().unwrap().parse::<u64>().unwrap()
         };
         cluster.ids().map(of).sum()
     };
     let mut patient = cluster.connect(3);
-    assert_eq!(patient.say("WATCH mine"), "OK");
+    assert_eq!(patient.call("WATCH mine"), "OK");
     let ends = ["UNWATCH", "EXEC", "DISCARD", "EXEC now", "RESET", "close"];
     for end in ends {
         let mut client = cluster.connect(1);
         for number in 0..40 {
             let long = "k".repeat(2000);
-            client.say(&format!("WATCH {long}{number} again again {number}"));
+            client.call(&format!("WATCH {long}{number} again again {number}"));
         }
         assert_eq!(watched(&cluster), 1 + 40 * 2 + 1, "{end}");
         assert!(used(&cluster) > 40 * 2 * 16, "{end}: what is watched takes memory");
         if matches!(end, "EXEC" | "DISCARD") {
-            client.say("MULTI");
+            client.call("MULTI");
         }
         match end {
             "close" => drop(client),
-            end => drop(client.say(end)),
+            end => drop(client.call(end)),
         }
         let forgotten = || (watched(&cluster) == 1).then_some(());
-        eventually(end, PATIENCE, forgotten);
+        eventually(end, TIMEOUT, forgotten);
     }
     let mut greedy = cluster.connect(1);
     let mut refused = String::new();
     for turn in 0..40 {
         let keys: Vec<String> = (0..1000).map(|number| format!("{turn}:{number}")).collect();
-        refused = greedy.say(&format!("WATCH {}", keys.join(" ")));
+        refused = greedy.call(&format!("WATCH {}", keys.join(" ")));
         if refused != "OK" {
             break;
         }
@@ -244,33 +246,33 @@ fn watched_keys_are_counted_bounded_and_forgotten() {
 fn errors_while_queueing_are_remembered() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);
-    assert!(client.say("EXEC").contains("EXEC without MULTI"));
-    assert!(client.say("DISCARD").contains("DISCARD without MULTI"));
-    client.say("MULTI");
-    assert!(client.say("MULTI").contains("MULTI calls can not be nested"));
-    assert!(client.say("WATCH x").contains("WATCH inside MULTI is not allowed"));
-    assert_eq!(client.say("SET spoilt 1"), "QUEUED");
-    assert!(client.say("NOSUCH").contains("unknown command"));
-    assert!(client.say("EXEC").contains("EXECABORT"));
-    assert_eq!(client.say("EXISTS spoilt"), "0");
-    client.say("MULTI");
-    assert_eq!(client.say("SET spoilt 1"), "QUEUED");
-    assert_eq!(client.say("DISCARD"), "OK");
-    assert_eq!(client.say("EXISTS spoilt"), "0");
-    client.say("MULTI");
-    assert!(client.say("EXEC now").contains("EXECABORT"));
-    assert!(client.say("EXEC").contains("EXEC without MULTI"));
+    assert!(client.call("EXEC").contains("EXEC without MULTI"));
+    assert!(client.call("DISCARD").contains("DISCARD without MULTI"));
+    client.call("MULTI");
+    assert!(client.call("MULTI").contains("MULTI calls can not be nested"));
+    assert!(client.call("WATCH x").contains("WATCH inside MULTI is not allowed"));
+    assert_eq!(client.call("SET spoilt 1"), "QUEUED");
+    assert!(client.call("NOSUCH").contains("unknown command"));
+    assert!(client.call("EXEC").contains("EXECABORT"));
+    assert_eq!(client.call("EXISTS spoilt"), "0");
+    client.call("MULTI");
+    assert_eq!(client.call("SET spoilt 1"), "QUEUED");
+    assert_eq!(client.call("DISCARD"), "OK");
+    assert_eq!(client.call("EXISTS spoilt"), "0");
+    client.call("MULTI");
+    assert!(client.call("EXEC now").contains("EXECABORT"));
+    assert!(client.call("EXEC").contains("EXEC without MULTI"));
 }
 
-/// A table is counted as the transaction sees it, and what is about a node or a walk answers in its
-/// place.
+/// `DBSIZE` inside a transaction sees the transaction's earlier writes. Node-level commands and
+/// `KEYS` reply at their position in the queue.
 #[test]
-fn exec_counts_what_it_has_done_and_serves_the_rest_in_place() {
+fn dbsize_and_node_commands_in_exec_see_earlier_commands() {
     let cluster = Cluster::start();
     let keys = cluster.keys_everywhere("count", 1);
     let [a, b, c] = &keys[..] else { panic!("a key a node") };
     let mut client = cluster.connect(1);
-    client.say(&format!("SET {a} 0"));
+    client.call(&format!("SET {a} 0"));
     let mut stream = dial(cluster.ports(2).client);
     let lines = format!(
         "MULTI\r\nDBSIZE\r\nMSET {a} 1 {b} 2\r\nDBSIZE\r\nFLUSHDB\r\nDBSIZE\r\n\
@@ -283,7 +285,7 @@ fn exec_counts_what_it_has_done_and_serves_the_rest_in_place() {
     let all = format!("*1\r\n${}\r\n{c}\r\n", c.len());
     expect(&mut stream, &format!("+OK\r\n{queued}*10\r\n{counts}{rest}{all}"));
 
-    // Each count goes on from the one before it, table by table.
+    // Each `DBSIZE` reflects all earlier commands on the selected table.
     let size = "DBSIZE".to_owned();
     let mut commands = Vec::new();
     let mut expected = Vec::new();
@@ -312,22 +314,23 @@ fn exec_counts_what_it_has_done_and_serves_the_rest_in_place() {
         say(size.clone(), &count.to_string());
     }
     assert_eq!(multi(&mut client, &commands), format!("[{}]", expected.join(" ")));
-    assert_eq!(client.say("DBSIZE"), "1");
+    assert_eq!(client.call("DBSIZE"), "1");
 }
 
-/// Commands on whole tables beside one whose result needs keys of several nodes: each sees what
-/// those before it have done, and keys that nobody names share the tables' fate.
+/// Mixes whole-table commands with cross-node read-modify-write commands. Each command sees the
+/// effects of the earlier ones, and keys that no command names are flushed or swapped with their
+/// table.
 #[test]
-fn exec_flushes_and_swaps_tables_between_commands_that_gather() {
+fn exec_flushes_and_swaps_tables_between_cross_node_commands() {
     let cluster = Cluster::start();
     let keys = cluster.keys_everywhere("whole", 2);
     let [a, b, c, d, ..] = &keys[..] else { panic!("keys of all nodes") };
     let mut client = cluster.connect(2);
     let set_up = |client: &mut Client| {
-        client.say("FLUSHALL");
-        client.say("SELECT 2");
+        client.call("FLUSHALL");
+        client.call("SELECT 2");
         client.mset_all(&[b, d], "two").unwrap();
-        client.say("SELECT 0");
+        client.call("SELECT 0");
         client.mset_all(&[a, c], "zero").unwrap();
         client.mset_all(&["bystander:1", "bystander:2", "bystander:3"], "here").unwrap();
     };
@@ -341,11 +344,11 @@ fn exec_flushes_and_swaps_tables_between_commands_that_gather() {
         format!("COPY {c} {d}"),
     ];
     assert_eq!(multi(&mut client, &after), "[OK OK 0 OK 1]");
-    assert_eq!(client.say("DBSIZE"), "2");
-    assert_eq!(client.say(&format!("GET {d}")), "\"fresh\"");
-    client.say("SELECT 2");
-    assert_eq!(client.say(&format!("GET {d}")), "\"two\"", "FLUSHDB empties one table");
-    client.say("SELECT 0");
+    assert_eq!(client.call("DBSIZE"), "2");
+    assert_eq!(client.call(&format!("GET {d}")), "\"fresh\"");
+    client.call("SELECT 2");
+    assert_eq!(client.call(&format!("GET {d}")), "\"two\"", "FLUSHDB empties one table");
+    client.call("SELECT 0");
 
     set_up(&mut client);
     let swapped = [
@@ -358,9 +361,9 @@ fn exec_flushes_and_swaps_tables_between_commands_that_gather() {
     ];
     assert_eq!(multi(&mut client, &swapped), "[OK OK \"two\" OK OK OK]");
     let mut held = |table: u8| {
-        client.say(&format!("SELECT {table}"));
-        let count = client.say("DBSIZE");
-        let [a, b, c, d] = [a, b, c, d].map(|key| client.say(&format!("GET {key}")));
+        client.call(&format!("SELECT {table}"));
+        let count = client.call("DBSIZE");
+        let [a, b, c, d] = [a, b, c, d].map(|key| client.call(&format!("GET {key}")));
         format!("{count}: {a} {b} {c} {d}")
     };
     assert_eq!(held(0), "3: \"two\" \"two\" \"last\" nil");
@@ -371,21 +374,22 @@ fn exec_flushes_and_swaps_tables_between_commands_that_gather() {
     let reply = multi(&mut client, &["FLUSHALL".into(), renamed, format!("SET {a} 1")]);
     assert!(reply.contains("no such key"), "{reply}");
     for node in cluster.ids() {
-        assert_eq!(cluster.connect(node).say("DBSIZE"), "1");
+        assert_eq!(cluster.connect(node).call("DBSIZE"), "1");
     }
-    // A watched key that was only named has not changed; one that was flushed has.
+    // A watched key that a transaction only named is unchanged, but a key that it flushed has
+    // changed.
     let (mut watcher, mut other) = (cluster.connect(1), cluster.connect(3));
     for (key, seen) in [(b, "[nil]"), (a, "nil")] {
-        watcher.say(&format!("WATCH {key}"));
+        watcher.call(&format!("WATCH {key}"));
         let named = multi(&mut other, &["FLUSHDB".into(), format!("RENAMENX {b} {c}")]);
         assert!(named.contains("no such key"), "{named}");
         assert_eq!(multi(&mut watcher, &[format!("GET {b}")]), seen);
-        other.say(&format!("SET {a} 1"));
+        other.call(&format!("SET {a} 1"));
     }
 }
 
-/// Transfers by WATCH, MULTI and EXEC, with retries, from all nodes: money is neither made nor
-/// lost, and whoever looks sees all of it.
+/// Clients on all nodes transfer money with `WATCH`, `MULTI` and `EXEC`, and retry on conflicts.
+/// Every reader must see the same total.
 #[test]
 fn money_moved_under_watch_is_never_made_or_lost() {
     const EACH: u64 = 40;
@@ -394,7 +398,7 @@ fn money_moved_under_watch_is_never_made_or_lost() {
     cluster.connect(1).mset_all(&accounts, "100").unwrap();
     let (done, checks, retries) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
     std::thread::scope(|scope| {
-        let at_end = StopAtEnd(&done);
+        let at_end = StopOnDrop(&done);
         let movers: Vec<_> = cluster
             .ids()
             .map(|node| {
@@ -405,7 +409,7 @@ fn money_moved_under_watch_is_never_made_or_lost() {
                         let from = &accounts[(turn as usize + usize::from(node)) % 3];
                         let to = &accounts[(turn as usize + usize::from(node) + 1) % 3];
                         loop {
-                            client.say(&format!("WATCH {from} {to}"));
+                            client.call(&format!("WATCH {from} {to}"));
                             let read = client.mget(&[from, to]).unwrap();
                             let amount = |at: usize| -> i64 {
                                 read[at].as_deref().unwrap().parse().unwrap()
@@ -443,44 +447,47 @@ fn money_moved_under_watch_is_never_made_or_lost() {
     assert!(checks.load(Ordering::Relaxed) > 10, "the sum was looked at");
 }
 
-/// Its one evaluation would hold up the node's links: the next smaller one is served.
+/// Evaluating too many keys in one step would stall the node's links. Smaller commands still
+/// succeed.
 #[test]
-fn a_command_that_gathers_too_many_keys_is_refused() {
+fn read_modify_write_on_too_many_keys_is_rejected() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);
     let pairs = |count: usize| (0..count).map(|key| format!(" g{key} 1")).collect::<String>();
-    let refused = client.say(&format!("MSETNX{}", pairs(32_769)));
+    let refused = client.call(&format!("MSETNX{}", pairs(32_769)));
     assert_eq!(refused, "-ERR the command gathers 32769 keys at one node, where 32768 are allowed");
-    assert_eq!(client.say(&format!("MSETNX{}", pairs(4_096))), "1");
-    assert_eq!(client.say(&format!("MSET{}", pairs(32_769))), "OK");
+    assert_eq!(client.call(&format!("MSETNX{}", pairs(4_096))), "1");
+    assert_eq!(client.call(&format!("MSET{}", pairs(32_769))), "OK");
 }
 
-/// A request of a few kilobytes must not make gigabytes of reply in one turn.
+/// A request of a few kilobytes must not produce gigabytes of reply in one step.
 #[test]
-fn one_value_many_times_is_too_long_a_reply() {
+fn mget_with_an_oversized_reply_is_rejected() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);
-    assert_eq!(client.say(&format!("SET big {}", "x".repeat(1 << 20))), "OK");
-    assert_eq!(client.say("SET other 1"), "OK");
+    assert_eq!(client.call(&format!("SET big {}", "x".repeat(1 << 20))), "OK");
+    assert_eq!(client.call("SET other 1"), "OK");
     let refused = "-ERR the request or its reply is too long";
-    let together = client.say(&format!("MGET other{}", " big".repeat(130)));
+    let together = client.call(&format!("MGET other{}", " big".repeat(130)));
     assert!(together.starts_with("-ERR what is to be executed together"), "{together}");
-    assert_eq!(client.say(&format!("MGET{}", " big".repeat(129))), refused);
-    assert_eq!(client.say("GET other"), "\"1\"");
+    assert_eq!(client.call(&format!("MGET{}", " big".repeat(129))), refused);
+    assert_eq!(client.call("GET other"), "\"1\"");
 }
 
-/// How many keys there are. So much at once may hold a small machine up until leaders change.
+/// Returns the `DBSIZE` reply. Retries on `TRYAGAIN`, because large writes can stall a small
+/// machine and cause leader changes.
 fn size(client: &mut Client) -> String {
-    eventually("every partition counts its keys", PATIENCE, || {
-        let size = client.say("DBSIZE");
+    eventually("every partition counts its keys", TIMEOUT, || {
+        let size = client.call("DBSIZE");
         (!size.starts_with("-TRYAGAIN")).then_some(size)
     })
 }
 
-/// Values that one request makes and goes through are counted before it begins, wherever it runs:
-/// more than 128 MiB of them beside the greatest are refused at once, and nothing is done.
+/// The size of the values that a request reads and creates is estimated before execution, on any
+/// node. If it exceeds 128 MiB, excluding the largest value, the request is rejected immediately
+/// and has no effect.
 #[test]
-fn what_an_exec_goes_through_is_bounded() {
+fn exec_cost_is_bounded() {
     const LENGTH: usize = 4 << 20;
     const MANY: usize = 40;
     let cluster = Cluster::start();
@@ -489,37 +496,37 @@ fn what_an_exec_goes_through_is_bounded() {
     let chain: Vec<String> = (0..MANY).map(|n| format!("COPY {{x}}{n} {{x}}{}", n + 1)).collect();
     let apart: Vec<String> = (1..=MANY).map(|n| format!("COPY {{x}}0 apart{n}")).collect();
     let over: Vec<String> = (0..MANY).map(|_| "BITOP NOT {x}over {x}0".to_owned()).collect();
-    // A value that the transaction itself sets counts as one that was there.
+    // A value set by the transaction itself counts like an existing value.
     let first = format!("SET {{x}}0 {value}");
     let set: Vec<String> = std::iter::once(first.clone()).chain(chain.iter().cloned()).collect();
-    assert_eq!(multi(&mut client, &set), refused_together());
+    assert_eq!(multi(&mut client, &set), cost_limit_error());
     assert_eq!(size(&mut client), "0");
 
-    assert_eq!(client.say(&first), "OK");
+    assert_eq!(client.call(&first), "OK");
     for commands in [&apart, &over] {
-        assert_eq!(multi(&mut client, commands), refused_together());
+        assert_eq!(multi(&mut client, commands), cost_limit_error());
         assert_eq!(size(&mut client), "1");
     }
-    // A quarter of it is not too much, in one partition and in several.
+    // A quarter of the commands is within the limit, both in one partition and across several.
     let few = |commands: &[String]| commands[..MANY / 4].to_vec();
     for commands in [few(&chain), few(&apart)] {
         assert_eq!(multi(&mut client, &commands), format!("[{}]", ["1"; MANY / 4].join(" ")));
     }
     assert_eq!(size(&mut client), (1 + MANY / 2).to_string());
-    assert_eq!(client.say(&format!("STRLEN {{x}}{}", MANY / 4)), LENGTH.to_string());
+    assert_eq!(client.call(&format!("STRLEN {{x}}{}", MANY / 4)), LENGTH.to_string());
 
-    // What a command gathers is counted too.
+    // The values that a single command collects from several partitions count too.
     let mut sum = vec!["BITOP".to_owned(), "OR".into(), "sum".into()];
     for n in 0..MANY {
-        assert_eq!(client.say(&format!("SET {{y}}{n} {value}")), "OK");
+        assert_eq!(client.call(&format!("SET {{y}}{n} {value}")), "OK");
         sum.push(format!("{{y}}{n}"));
     }
-    let refused = client.say(&sum.join(" "));
+    let refused = client.call(&sum.join(" "));
     assert!(refused.starts_with("-ERR what is to be executed together"), "{refused}");
-    assert_eq!(client.say("EXISTS sum"), "0");
+    assert_eq!(client.call("EXISTS sum"), "0");
 }
 
-/// A large collection gets another name on another node, and comes whole.
+/// A large collection is renamed to a key on another node, and arrives intact.
 #[test]
 fn a_collection_of_many_elements_may_be_renamed() {
     const FIELDS: usize = 50_000;
@@ -529,18 +536,18 @@ fn a_collection_of_many_elements_may_be_renamed() {
     let (from, to) = (cluster.key_on(2, "from"), cluster.key_on(3, "to"));
     for first in (0..FIELDS).step_by(TOGETHER) {
         let fields: Vec<String> = (first..first + TOGETHER).map(|n| format!("{n} v")).collect();
-        assert_eq!(client.say(&format!("HSET {from} {}", fields.join(" "))), TOGETHER.to_string());
+        assert_eq!(client.call(&format!("HSET {from} {}", fields.join(" "))), TOGETHER.to_string());
     }
-    assert_eq!(client.say(&format!("RENAME {from} {to}")), "OK");
-    assert_eq!(client.say(&format!("EXISTS {from}")), "0");
-    assert_eq!(client.say(&format!("HLEN {to}")), FIELDS.to_string());
-    assert_eq!(client.say(&format!("HGET {to} {}", FIELDS - 1)), "\"v\"");
+    assert_eq!(client.call(&format!("RENAME {from} {to}")), "OK");
+    assert_eq!(client.call(&format!("EXISTS {from}")), "0");
+    assert_eq!(client.call(&format!("HLEN {to}")), FIELDS.to_string());
+    assert_eq!(client.call(&format!("HGET {to} {}", FIELDS - 1)), "\"v\"");
 }
 
-/// A few kilobytes ask for two gibibytes of replies: the nodes make no more than a part of them, others
-/// are served meanwhile, and nothing of it is done.
+/// A small transaction requests 2 GiB of replies. The nodes build only a bounded part of them,
+/// other clients are still served, and the transaction has no effect.
 #[test]
-fn what_an_exec_answers_is_bounded() {
+fn exec_reply_size_is_bounded() {
     const LENGTH: usize = 1 << 20;
     const READS: usize = 140;
     const GROWTH_MAX: u64 = 512 << 20;
@@ -549,7 +556,7 @@ fn what_an_exec_answers_is_bounded() {
     let value = "v".repeat(LENGTH);
     let keys = cluster.keys_everywhere("answer", 5);
     for key in &keys {
-        assert_eq!(client.say(&format!("SET {key} {value}")), "OK");
+        assert_eq!(client.call(&format!("SET {key} {value}")), "OK");
     }
     let gets = || keys.iter().flat_map(|key| (0..READS).map(move |_| format!("GET {key}")));
     let reads: Vec<String> = gets().collect();
@@ -558,20 +565,20 @@ fn what_an_exec_answers_is_bounded() {
     let before: Vec<u64> = ids.clone().map(|id| cluster.process(id).peak_memory()).collect();
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let at_end = StopAtEnd(&done);
+        let at_end = StopOnDrop(&done);
         let mut other = cluster.connect(2);
         let (done, own) = (&done, &keys[0]);
         scope.spawn(move || {
             while !done.load(Ordering::Relaxed) {
-                assert_eq!(other.say(&format!("STRLEN {own}")), LENGTH.to_string());
+                assert_eq!(other.call(&format!("STRLEN {own}")), LENGTH.to_string());
             }
         });
         for commands in [&reads, &writes] {
-            assert_eq!(multi(&mut client, commands), refused_together());
+            assert_eq!(multi(&mut client, commands), cost_limit_error());
         }
         drop(at_end);
     });
-    assert_eq!(client.say("EXISTS counter"), "0");
+    assert_eq!(client.call("EXISTS counter"), "0");
     for (id, before) in ids.zip(before) {
         let grown = cluster.process(id).peak_memory().saturating_sub(before);
         assert!(grown < GROWTH_MAX, "node {id} has grown by {grown} bytes");
@@ -581,8 +588,8 @@ fn what_an_exec_answers_is_bounded() {
     assert!(multi(&mut client, &few) == format!("[{}]", given.join(" ")), "what is short is given");
 }
 
-/// What an `EXEC` is told that goes through too much.
-fn refused_together() -> String {
+/// Returns the error for an `EXEC` that exceeds the cost limit.
+fn cost_limit_error() -> String {
     format!(
         "-EXECABORT Transaction discarded because of: ERR what is to be executed together goes \
          through, or answers with, more than {} bytes of values, or gathers more than {} elements at \

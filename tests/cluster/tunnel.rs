@@ -1,16 +1,17 @@
-//! TLS between the nodes of a test cluster and its network, which reads who dials and serves plain clients.
+//! TLS termination for the test network. The proxy needs plaintext to identify the dialling node
+//! and to serve clients that do not use TLS.
 
 use quorate_transport::tls::{Authorities, Identity, TlsClient, TlsServer};
 use std::io;
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 
-/// Both sides of TLS, with the certificate of a node.
+/// A TLS server and a TLS client, both using the certificate of node 1.
 #[derive(Clone)]
 pub struct Tunnel(TlsServer, TlsClient);
 
 impl Tunnel {
-    /// With what `--role certs` has put into a folder.
+    /// Loads the certificates that `--role certs` wrote to `folder`.
     pub fn new(folder: &Path) -> Tunnel {
         let authorities = Authorities::read(&folder.join("ca.crt")).unwrap();
         let own = Identity::read(&folder.join("node-1.crt"), &folder.join("node-1.key")).unwrap();
@@ -20,7 +21,8 @@ impl Tunnel {
         )
     }
 
-    /// A plain stream in the place of one to a node, which `has_dialled` or was dialled.
+    /// Wraps a TLS connection with a node and returns a plaintext stream. The tunnel acts as the
+    /// TLS server if the node opened the connection (`has_dialled`), and otherwise as the client.
     pub fn open(&self, node: TcpStream, has_dialled: bool) -> io::Result<TcpStream> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let (near, far) = (TcpStream::connect(listener.local_addr()?)?, listener.accept()?.0);

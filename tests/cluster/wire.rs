@@ -1,11 +1,11 @@
-//! What clients may send that no client library would.
+//! Tests of raw client traffic: malformed or fragmented requests, and clients that do not read.
 
 use crate::harness::{Cluster, dial, expect, read_to_end};
 use std::io::Write;
 use std::time::{Duration, Instant};
 
 #[test]
-fn a_malformed_request_ends_its_own_connection_only() {
+fn malformed_request_closes_only_its_own_connection() {
     let cluster = Cluster::start();
     let port = cluster.ports(1).client;
     let mut bystander = cluster.connect(1);
@@ -20,7 +20,7 @@ fn a_malformed_request_ends_its_own_connection_only() {
         let mut stream = dial(port);
         stream.write_all(request.as_bytes()).unwrap();
         assert_eq!(read_to_end(&mut stream), reply, "{request:?}");
-        assert_eq!(bystander.say("PING"), "PONG", "after {request:?}");
+        assert_eq!(bystander.call("PING"), "PONG", "after {request:?}");
     }
 }
 
@@ -39,7 +39,7 @@ fn commands_before_a_malformed_one_are_answered() {
 }
 
 #[test]
-fn requests_may_come_in_any_pieces() {
+fn requests_can_be_split_at_any_byte() {
     let cluster = Cluster::start();
     let key = cluster.key_on(3, "pieces");
     let len = key.len();
@@ -74,36 +74,37 @@ fn quit_answers_and_closes() {
     assert_eq!(read_to_end(&mut stream), "+PONG\r\n+OK\r\n");
 }
 
-/// A client that sends and never reads is not read from either: its replies must not pile up.
+/// Replies to a client that keeps sending but never reads must not accumulate without bound.
 #[test]
-fn a_client_that_does_not_read_is_no_burden() {
+fn client_that_does_not_read_uses_bounded_memory() {
     const FOR: Duration = Duration::from_secs(2);
     const MEMORY_MAX: u64 = 400 << 20;
     let mut cluster = Cluster::start_with("limits: { output_buffer: 64MiB }\n");
     let key = cluster.key_on(2, "burden");
     let mut bystander = cluster.connect(1);
-    assert_eq!(bystander.say(&format!("SET {key} {}", "x".repeat(100_000))), "OK");
+    assert_eq!(bystander.call(&format!("SET {key} {}", "x".repeat(100_000))), "OK");
     let mut stream = dial(cluster.ports(1).client);
     stream.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
-    // Replies of 1.6 GB. It is closed once as many wait for it as may.
+    // Request 1.6 GB of replies. The node closes the connection when its output buffer reaches the
+    // limit.
     let request = format!("GET {key}\r\n").repeat(1_000);
     let _ = (0..16).try_for_each(|_| stream.write_all(request.as_bytes()));
     let begun = Instant::now();
     while begun.elapsed() < FOR {
-        assert_eq!(bystander.say(&format!("STRLEN {key}")), "100000");
+        assert_eq!(bystander.call(&format!("STRLEN {key}")), "100000");
     }
     for id in [1, 2] {
         let held = cluster.process(id).memory();
         assert!(held < MEMORY_MAX, "node {id} holds {} MiB", held >> 20);
     }
     drop(stream);
-    assert_eq!(bystander.say("PING"), "PONG");
+    assert_eq!(bystander.call("PING"), "PONG");
 }
 
-/// A web page can have a browser send any body to any port. As in Redis, a line of HTTP ends the
-/// connection before anything behind it is executed.
+/// A web page can make a browser send any body to any port. As in Redis, an HTTP line closes the
+/// connection before any later command is executed.
 #[test]
-fn http_ends_the_connection_before_anything_is_executed() {
+fn http_request_closes_the_connection_without_effect() {
     let cluster = Cluster::start_in_memory();
     for request in [
         "POST / HTTP/1.1\r\nSET web 1\r\n",
@@ -118,14 +119,14 @@ fn http_ends_the_connection_before_anything_is_executed() {
         stream.write_all(request.as_bytes()).unwrap();
         let said = read_to_end(&mut stream);
         assert!(!said.to_lowercase().contains("post") && !said.contains("host"), "{said}");
-        assert_eq!(cluster.connect(2).say("EXISTS web"), "0", "{request:?}");
+        assert_eq!(cluster.connect(2).call("EXISTS web"), "0", "{request:?}");
     }
     let log = cluster.wait_log(1, &["it sent a line of an HTTP request"]);
     let warned = log.matches("it sent a line of an HTTP request").count();
     assert!(warned <= 2, "once an arbiter in a minute, and not {warned} times");
 }
 
-/// Many a client library writes a whole pipeline before it reads the first reply.
+/// Many client libraries write a whole pipeline before they read the first reply.
 #[test]
 fn a_client_that_writes_everything_before_it_reads_is_served() {
     let cluster = Cluster::start_in_memory_with("limits: { unread: 20s }\n");
@@ -154,26 +155,26 @@ fn a_client_that_writes_everything_before_it_reads_is_served() {
         for _ in 0..60 {
             expect(&mut stream, &reply.repeat(1000));
         }
-        // What it asked last is answered though it says that it will ask no more.
+        // All requests are answered even after the client half-closes the connection.
         stream.write_all(format!("GET {key}\r\n").repeat(20_000).as_bytes()).unwrap();
         stream.shutdown(std::net::Shutdown::Write).unwrap();
         assert_eq!(read_to_end(&mut stream).len(), reply.len() * 20_000);
     }
 }
 
-/// What a client does not read is kept for it up to a limit, whatever it goes on to ask.
+/// Unread replies are buffered only up to a limit, however many requests the client sends.
 #[test]
 fn a_client_that_never_reads_is_closed_at_its_limit() {
     let cluster = Cluster::start_in_memory_with("limits: { output_buffer: 12MiB }\n");
     let key = cluster.key_on(1, "deaf");
     let mut client = cluster.connect(1);
-    client.say(&format!("SET {key} {}", "x".repeat(100_000)));
+    client.call(&format!("SET {key} {}", "x".repeat(100_000)));
     let mut deaf = dial(cluster.ports(1).client);
-    deaf.set_write_timeout(Some(crate::harness::PATIENCE)).unwrap();
+    deaf.set_write_timeout(Some(crate::harness::TIMEOUT)).unwrap();
     let gets = format!("GET {key}\r\n").repeat(10_000);
     let written = (0..200).map(|_| deaf.write_all(gets.as_bytes())).find(Result::is_err);
     let error = written.expect("it is closed at last").unwrap_err();
     assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "{error}");
     cluster.wait_log(1, &["closing client", "where 12582912 are allowed"]);
-    assert_eq!(client.say("PING"), "PONG");
+    assert_eq!(client.call("PING"), "PONG");
 }

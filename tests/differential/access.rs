@@ -1,18 +1,20 @@
-//! Access control side by side with redis-server: categories, random rules, and what they allow.
+//! Compares access control with redis-server: command categories, random ACL rules and the
+//! resulting permissions.
 
-use crate::generator::{Dice, Generator, names};
+use crate::env_number;
+use crate::generator::{Generator, SplitMix64, names};
 use crate::harness::{Client, Cluster, Process, Protocol, show};
-use crate::number;
 use crate::sides::{Sides, start_redis};
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::spec;
 use std::collections::BTreeSet;
 
-/// A connection to each side.
+/// One connection to Quorate and one to Redis.
 struct Pair([Client; 2]);
 
 impl Pair {
-    /// Two pairs, of which ours are at different nodes.
+    /// Starts both sides and returns two pairs, connected to different Quorate nodes. Returns
+    /// `None` if redis-server is not installed.
     fn start() -> Option<([Pair; 2], Cluster, Process)> {
         if !Sides::can_start() {
             eprintln!("SKIPPED: redis-server is not installed");
@@ -28,19 +30,21 @@ impl Pair {
         Some(([pair(2), pair(3)], cluster, redis))
     }
 
-    fn ask(&mut self, words: &[&str]) -> [String; 2] {
-        self.0.each_mut().map(|client| show(&client.ask(words)))
+    fn request(&mut self, words: &[&str]) -> [String; 2] {
+        self.0.each_mut().map(|client| show(&client.query(words)))
     }
 
     #[track_caller]
-    fn same(&mut self, words: &[&str]) -> String {
-        let [ours, theirs] = self.ask(words);
+    fn assert_same(&mut self, words: &[&str]) -> String {
+        let [ours, theirs] = self.request(words);
         assert_eq!(ours, theirs, "{words:?}");
         ours
     }
 
     fn names(&mut self, words: &[&str]) -> [BTreeSet<String>; 2] {
-        self.0.each_mut().map(|client| redis::from_redis_value(client.ask(words).unwrap()).unwrap())
+        self.0
+            .each_mut()
+            .map(|client| redis::from_redis_value(client.query(words).unwrap()).unwrap())
     }
 
     fn common(&mut self, words: &[&str]) -> BTreeSet<String> {
@@ -50,9 +54,9 @@ impl Pair {
 }
 
 #[test]
-fn every_command_is_in_the_categories_of_redis() {
+fn command_categories_match_redis() {
     let Some(([mut pair, _], _cluster, _redis)) = Pair::start() else { return };
-    pair.same(&["ACL", "CAT"]);
+    pair.assert_same(&["ACL", "CAT"]);
     let known = pair.common(&["COMMAND", "LIST"]);
     assert!(known.len() > 300);
     for category in pair.common(&["ACL", "CAT"]) {
@@ -64,68 +68,72 @@ fn every_command_is_in_the_categories_of_redis() {
 const OTHER_RULES: &str = "allkeys resetkeys allchannels resetchannels allcommands nocommands clearselectors &a* &b \
     >other <other #12 +select|1 +GET|k1 -get|a +config|nothing +config|get|a +nothing +@nothing %X~a (on) (+get what";
 
-/// Commands that the generator does not make.
+/// Commands that the generator does not produce.
 const OTHER_COMMANDS: &str = "publish a1 b,publish c a1,spublish b a,subscribe b a2 c,psubscribe a*,psubscribe a1*,\
     ssubscribe c,sunsubscribe c,select 1,select 2,config get a,client id,acl whoami,eval a 1 k1,eval_ro a 2 k1 k2,hello";
 
-fn rule(dice: &mut Dice, commands: &[&str], categories: &[&str]) -> String {
-    let sign = dice.pick(&["+", "+", "-"]);
-    match dice.below(12) {
-        0..3 => format!("{sign}@{}", dice.pick(categories)),
-        3..5 => format!("{sign}{}", dice.pick(commands)),
+fn rule(rng: &mut SplitMix64, commands: &[&str], categories: &[&str]) -> String {
+    let sign = rng.pick(&["+", "+", "-"]);
+    match rng.below(12) {
+        0..3 => format!("{sign}@{}", rng.pick(categories)),
+        3..5 => format!("{sign}{}", rng.pick(commands)),
         5..10 => [
-            dice.pick(&["~", "%R~", "%W~", "%rw~"]),
-            dice.pick(&["k*", "*[0-2]", "?1", "[^k]*", "*[3-9]", "?*"]),
+            rng.pick(&["~", "%R~", "%W~", "%rw~"]),
+            rng.pick(&["k*", "*[0-2]", "?1", "[^k]*", "*[3-9]", "?*"]),
         ]
         .concat(),
-        10 => format!("(+@{} {} &c)", dice.pick(categories), dice.pick(&["~*1", "%R~?*", "%W~?*"])),
-        _ => dice.pick(&OTHER_RULES.split(' ').collect::<Vec<_>>()).to_owned(),
+        10 => format!("(+@{} {} &c)", rng.pick(categories), rng.pick(&["~*1", "%R~?*", "%W~?*"])),
+        _ => rng.pick(&OTHER_RULES.split(' ').collect::<Vec<_>>()).to_owned(),
     }
 }
 
-/// Whether a request is malformed so that it has no keys, or sorts by patterns. Redis looks at the rights to
-/// those only while it runs the command.
+/// Returns whether the `ACL DRYRUN` results may differ: the request is too malformed to locate its
+/// keys, or it sorts by pattern. Redis checks permissions for these cases only when it executes the
+/// command.
 fn may_differ(words: &[&str], ours: &str, admin: &mut Pair) -> bool {
     let argv = ArgvBuf::from_iter(words);
     let finds_keys = spec::find(argv.argv())
         .and_then(|spec| spec.data())
-        .is_some_and(|data| data.reach.is_some());
-    // Redis overlooks the key of a `PFMERGE` without sources.
+        .is_some_and(|data| data.visit_keys.is_some());
+    // // Redis does not check the key of a `PFMERGE` that has no source keys.
     let is_overlooked = words.len() == 2 && words[0].eq_ignore_ascii_case("pfmerge");
-    is_overlooked || ours.contains("option of SORT") || finds_keys && admin.0[0].ask(words).is_err()
+    is_overlooked
+        || ours.contains("option of SORT")
+        || finds_keys && admin.0[0].query(words).is_err()
 }
 
 #[test]
-fn random_rules_allow_and_deny_the_same() {
+fn random_acl_rules_match_redis() {
     let Some(([mut admin, mut user], _cluster, _redis)) = Pair::start() else { return };
-    let seed = number("QUORATE_DIFFERENTIAL_SEED", 1) as u64;
+    let seed = env_number("QUORATE_DIFFERENTIAL_SEED", 1) as u64;
     let (known, categories) = (admin.common(&["COMMAND", "LIST"]), admin.common(&["ACL", "CAT"]));
     let [commands, categories] =
         [&known, &categories].map(|names| names.iter().map(String::as_str).collect::<Vec<_>>());
     let generated = names().filter(|name| known.contains(&name.to_lowercase())).collect();
-    let (mut dice, mut generator) = (Dice(seed), Generator::new(seed, &generated));
+    let (mut rng, mut generator) = (SplitMix64(seed), Generator::new(seed, &generated));
     let (mut allowed, mut denied) = (0, 0);
     for _ in 0..100 {
-        admin.same(&[
+        admin.assert_same(&[
             "ACL",
             "SETUSER",
             "u",
             "reset",
             "on",
             ">pw",
-            dice.pick(&["+@all", "+@all", "+@fast"]),
+            rng.pick(&["+@all", "+@all", "+@fast"]),
         ]);
         for _ in 0..4 {
-            let rules = [(); 2].map(|()| rule(&mut dice, &commands, &categories)).join(" ");
-            // Redis 7.0 silently drops a selector that is still open when the next begins. We refuse it.
+            let rules = [(); 2].map(|()| rule(&mut rng, &commands, &categories)).join(" ");
+            // // Redis 7.0 silently drops a selector that is still open when the next one starts.
+            // Quorate rejects it.
             if rules.starts_with("(+get (") {
                 continue;
             }
-            admin.same(
+            admin.assert_same(
                 &["ACL", "SETUSER", "u"].into_iter().chain(rules.split(' ')).collect::<Vec<_>>(),
             );
         }
-        user.same(&["AUTH", "u", "pw"]);
+        user.assert_same(&["AUTH", "u", "pw"]);
         let requests = generator.round(150).into_iter().flat_map(|step| step.requests);
         let requests: Vec<Vec<String>> = requests
             .filter_map(|words| {
@@ -139,16 +147,16 @@ fn random_rules_allow_and_deny_the_same() {
             requests.iter().map(|words| words.iter().map(String::as_str).collect::<Vec<_>>());
         for words in requests.chain(OTHER_COMMANDS.split(',').map(|line| line.split(' ').collect()))
         {
-            let [ours, theirs] = admin.ask(&[&["ACL", "DRYRUN", "u"], &words[..]].concat());
-            // A denial repeats only the beginning of a long key.
+            let [ours, theirs] = admin.request(&[&["ACL", "DRYRUN", "u"], &words[..]].concat());
+            // // Compare only 128 bytes, because a denial message truncates a long key.
             if !ours.bytes().take(128).eq(theirs.bytes().take(128)) {
                 assert!(
                     may_differ(&words, &ours, &mut admin),
                     "{words:?}: {ours}, not {theirs}, for {:?}",
-                    admin.ask(&["ACL", "LIST"])
+                    admin.request(&["ACL", "LIST"])
                 );
             } else if ours.contains("no permissions") {
-                assert!(user.same(&words).contains("NOPERM"), "{words:?}");
+                assert!(user.assert_same(&words).contains("NOPERM"), "{words:?}");
                 denied += 1;
             }
             allowed += usize::from(ours == "OK");
@@ -158,7 +166,7 @@ fn random_rules_allow_and_deny_the_same() {
 }
 
 #[test]
-fn logins_and_subcommands_are_answered_in_the_words_of_redis() {
+fn auth_and_acl_replies_match_redis() {
     let Some(([mut pair, _], _cluster, _redis)) = Pair::start() else { return };
     let lines = "auth a;auth default a;auth a b;auth a b c;acl list;acl getuser default;acl getuser a;acl whoami;\
         acl setuser a on >x >y ~a* %R~b %W~b %W~c &c* +@all -get (+get ~z*);acl getuser a;acl list;acl users;\
@@ -170,6 +178,6 @@ fn logins_and_subcommands_are_answered_in_the_words_of_redis() {
         multi;incr d;exec;acl setuser a off -exec;multi;exec;auth a x;config set requirepass x;reset;\
         get a;get;nothing;hello 3;hello 2 auth default y;multi;exec;auth y;auth x;acl deluser a b";
     for line in lines.split(';') {
-        pair.same(&line.split(' ').collect::<Vec<_>>());
+        pair.assert_same(&line.split(' ').collect::<Vec<_>>());
     }
 }

@@ -1,17 +1,19 @@
-//! Whether two replies say the same, as far as `differences.rs` asks for it.
+//! Reply comparison, with the relaxations listed in `differences.rs`.
 
 use crate::differences::{self, Compare};
 use quorate_resp::Value;
 use std::collections::BTreeSet;
 use std::mem::discriminant;
 
-/// How far apart moments may lie of which two servers tell in turn, in milliseconds.
-const APART_MAX: u64 = 5_000;
+/// The maximum difference, in milliseconds, between times reported by the two servers, which are
+/// queried one after the other.
+const TIME_DIFFERENCE_MAX: u64 = 5_000;
 
-/// Milliseconds since 1970 that are recent have at least this value, other integers hardly ever.
-const RECENT: i64 = 1_000_000_000_000;
+/// The threshold above which an integer is treated as a Unix time in milliseconds. Other integers
+/// are rarely this large.
+const TIMESTAMP_MIN: i64 = 1_000_000_000_000;
 
-/// A reply, taken apart.
+/// Parses a complete RESP reply.
 pub fn value(reply: &[u8]) -> Value {
     match Value::parse(reply) {
         Ok(Some((value, _))) => value,
@@ -19,7 +21,7 @@ pub fn value(reply: &[u8]) -> Value {
     }
 }
 
-/// Compares two replies to one request.
+/// Returns whether two replies to one request match under `compare`.
 pub fn same(compare: Option<Compare>, ours: &[u8], theirs: &[u8]) -> bool {
     if ours == theirs {
         return true;
@@ -28,7 +30,7 @@ pub fn same(compare: Option<Compare>, ours: &[u8], theirs: &[u8]) -> bool {
     let (ours, theirs) = (value(ours), value(theirs));
     match compare {
         Compare::Nothing => true,
-        // Negative answers have a meaning of their own.
+        // // Negative replies are status codes and must match exactly.
         Compare::Within(tolerance) => match (&ours, &theirs) {
             (Value::Int(a), Value::Int(b)) if *a >= 0 && *b >= 0 => {
                 a.abs_diff(*b) <= tolerance as u64
@@ -40,12 +42,12 @@ pub fn same(compare: Option<Compare>, ours: &[u8], theirs: &[u8]) -> bool {
             (a, b) => discriminant(a) == discriminant(b),
         },
         Compare::Tips => {
-            let told = |value: Value| match value {
+            let stripped = |value: Value| match value {
                 Value::Array(rows) => Some(rows.into_iter().map(without_tips).collect::<Vec<_>>()),
                 _ => None,
             };
-            let ours = told(ours);
-            ours.is_some() && ours == told(theirs)
+            let ours = stripped(ours);
+            ours.is_some() && ours == stripped(theirs)
         }
         Compare::Pairs | Compare::Fields(true) => {
             discriminant(&ours) == discriminant(&theirs)
@@ -57,14 +59,14 @@ pub fn same(compare: Option<Compare>, ours: &[u8], theirs: &[u8]) -> bool {
                 && elements(&ours, false).is_some()
                 && elements(&ours, false) == elements(&theirs, false)
         }
-        Compare::Sample | Compare::Taken | Compare::Unsorted => match (&ours, &theirs) {
-            // What belongs to an element may be there or not.
+        Compare::Sample | Compare::RemovedSample | Compare::Unsorted => match (&ours, &theirs) {
+            // // Compare only the lengths, because the value fetched for an element may be nil.
             (Value::Array(a), Value::Array(b)) if compare == Compare::Unsorted => {
                 a.len() == b.len()
             }
-            (a, b) => alike(a, b),
+            (a, b) => same_shape(a, b),
         },
-        Compare::Walk => match (&ours, &theirs) {
+        Compare::Scan => match (&ours, &theirs) {
             (Value::Array(a), Value::Array(b)) => a.len() == b.len(),
             (a, b) => a == b,
         },
@@ -73,7 +75,7 @@ pub fn same(compare: Option<Compare>, ours: &[u8], theirs: &[u8]) -> bool {
     }
 }
 
-/// Compares the replies of an EXEC element by element.
+/// Compares two `EXEC` replies element by element.
 pub fn same_exec(queued: &[Vec<Vec<u8>>], ours: &[u8], theirs: &[u8]) -> bool {
     if ours == theirs {
         return true;
@@ -95,7 +97,7 @@ pub fn same_exec(queued: &[Vec<Vec<u8>>], ours: &[u8], theirs: &[u8]) -> bool {
     pairs.all(|(request, (our, their))| same(differences::in_exec(request, queued), our, their))
 }
 
-/// The elements of a collection in a fixed order, alone or in pairs.
+/// Returns a collection's elements as sorted strings, grouped in twos if `pairs` is set.
 pub fn elements(value: &Value, pairs: bool) -> Option<Vec<String>> {
     let mut texts: Vec<String> = match value {
         Value::Array(elements) | Value::Set(elements) => {
@@ -111,11 +113,12 @@ pub fn elements(value: &Value, pairs: bool) -> Option<Vec<String>> {
     Some(texts)
 }
 
-/// Elements that were drawn, one a text: with its value or score if those were asked for.
-pub fn drawn(value: &Value, pairs: bool) -> Vec<String> {
+/// Returns one string per randomly sampled element. If `pairs` is set, each string includes the
+/// element's value or score.
+pub fn sampled_elements(value: &Value, pairs: bool) -> Vec<String> {
     let Value::Array(all) = value else { return vec![format!("{:?}", [value])] };
     match all.first() {
-        // RESP3 has an array a pair.
+        // // RESP3 returns each pair as a nested array.
         Some(Value::Array(_)) => {
             let text = |pair: &Value| match pair {
                 Value::Array(pair) => format!("{pair:?}"),
@@ -130,23 +133,23 @@ pub fn drawn(value: &Value, pairs: bool) -> Vec<String> {
     }
 }
 
-/// Whether no element occurs twice.
+/// Returns whether all elements are distinct.
 pub fn distinct(elements: &[String]) -> bool {
     elements.iter().collect::<BTreeSet<_>>().len() == elements.len()
 }
 
-/// Whether two values are built alike: the same types, and as many elements.
-fn alike(ours: &Value, theirs: &Value) -> bool {
+/// Returns whether two values have the same shape: equal types and element counts.
+fn same_shape(ours: &Value, theirs: &Value) -> bool {
     match (ours, theirs) {
         (Value::Array(a), Value::Array(b)) | (Value::Set(a), Value::Set(b)) => {
-            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| alike(a, b))
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same_shape(a, b))
         }
         (Value::Error(a), Value::Error(b)) => a == b,
         (a, b) => discriminant(a) == discriminant(b),
     }
 }
 
-/// Whether two replies say the same, but for the last digit of numbers.
+/// Returns whether two replies are equal apart from the last digit of floating-point numbers.
 fn same_but_last_digit(ours: &Value, theirs: &Value) -> bool {
     let near = |a: f64, b: f64| (a - b).abs() <= a.abs() * 4.0 * f64::EPSILON;
     let number = |text: &[u8]| std::str::from_utf8(text).ok()?.parse::<f64>().ok();
@@ -162,13 +165,13 @@ fn same_but_last_digit(ours: &Value, theirs: &Value) -> bool {
     }
 }
 
-/// Whether two reports on streams say the same, but for times.
+/// Returns whether two `XINFO` or `XPENDING` replies are equal apart from times.
 fn same_but_times(ours: &Value, theirs: &Value) -> bool {
-    let near = |a: i64, b: i64| a.abs_diff(b) <= APART_MAX;
-    // What is told under a name.
+    let near = |a: i64, b: i64| a.abs_diff(b) <= TIME_DIFFERENCE_MAX;
+    // // Compares the values of one named field.
     let same_field = |name: &Value, a: &Value, b: &Value| match name {
         Value::Bulk(name) => match (&name[..], a, b) {
-            // How many nodes Redis's tree has.
+            // // These fields describe Redis's internal radix tree.
             (b"radix-tree-keys" | b"radix-tree-nodes", Value::Int(_), Value::Int(_)) => true,
             (b"lag" | b"entries-read", ..) => true,
             (b"idle" | b"inactive", Value::Int(a), Value::Int(b)) => near(*a, *b),
@@ -177,8 +180,10 @@ fn same_but_times(ours: &Value, theirs: &Value) -> bool {
         _ => same_but_times(a, b),
     };
     match (ours, theirs) {
-        (Value::Int(a), Value::Int(b)) => a == b || (*a > RECENT && *b > RECENT && near(*a, *b)),
-        // An entry that is pending: its id, its consumer, for how long, how often delivered.
+        (Value::Int(a), Value::Int(b)) => {
+            a == b || (*a > TIMESTAMP_MIN && *b > TIMESTAMP_MIN && near(*a, *b))
+        }
+        // // A pending entry: ID, consumer, idle time and delivery count.
         (Value::Array(a), Value::Array(b))
             if matches!(a[..], [Value::Bulk(_), Value::Bulk(_), Value::Int(_), Value::Int(_)]) =>
         {
@@ -207,7 +212,7 @@ fn same_but_times(ours: &Value, theirs: &Value) -> bool {
     }
 }
 
-/// A command's description without its tips (field 7) and its subcommands (field 9).
+/// Removes the tips (field 7) and subcommands (field 9) from a command's description.
 fn without_tips(row: Value) -> Value {
     match row {
         Value::Array(mut fields) if fields.len() == 10 => {

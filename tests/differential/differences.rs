@@ -1,51 +1,51 @@
-//! Where Quorate answers differently from redis-server on purpose, each with its reason.
+//! Intentional differences between the replies of Quorate and redis-server, each with its reason.
 //!
-//! An entry makes replies comparable again with as little as possible: what is not named here must
-//! be the same bytes.
+//! Each entry relaxes the comparison as little as possible. Replies to all other requests must
+//! match byte for byte.
 
 use crate::generator::DISTANCES;
 
 /// How the replies to a command are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compare {
-    /// Integers may lie this far apart.
+    /// Integers may differ by at most this amount.
     Within(i64),
-    /// Only the type of the reply and whether it is an error.
+    /// Only the reply types must match. Two errors must also have the same text.
     Shape,
     /// The same pairs of elements, in any order.
     Pairs,
     /// The same elements, in any order.
     AnyOrder,
-    /// The fields of a hash: in the order in which they were set while it is small, in any order
-    /// once it is large. Then pairs stay together, if it is `true`.
+    /// Hash fields, in insertion order for a small hash and in any order for a large one. If
+    /// `true`, the reply is compared as field-value pairs.
     Fields(bool),
-    /// The same elements in any order, if they are those of a set: some of them, if only some were asked
-    /// for.
+    /// The result of a `SORT` that does not sort. If the key is a set, the order may differ, and
+    /// with `LIMIT` so may the selected elements.
     Unsorted,
-    /// Some elements of a collection, as many as the other side chose.
+    /// A random sample of a collection. Both samples must have the same size.
     Sample,
-    /// The same, and they are gone.
-    Taken,
-    /// The elements that a walk with a cursor comes to until its end.
-    Walk,
-    /// The same but for moments and durations in it, for how Redis lays out its streams, and for
-    /// the progress counters of consumer groups.
+    /// A random sample that the command also removes from the collection.
+    RemovedSample,
+    /// A cursor scan. A complete iteration must return the same elements.
+    Scan,
+    /// Equal apart from timestamps, durations, Redis's internal stream layout and the progress
+    /// counters of consumer groups.
     Times,
-    /// Descriptions of commands, but for their tips and subcommands.
+    /// Command descriptions, ignoring their tips and subcommands.
     Tips,
-    /// Numbers may differ in their last digit.
+    /// Floating-point numbers may differ in their last digit.
     LastDigit,
-    /// Not at all.
+    /// The replies are not compared.
     Nothing,
 }
 
-/// A difference: the command, the words it begins with, and why.
+/// An intentional difference for requests with a given prefix.
 pub struct Difference {
-    /// Words that the request begins with, in any case.
+    /// The leading arguments of the request, matched case-insensitively.
     pub words: &'static [&'static str],
-    /// How it is compared instead.
+    /// The comparison that replaces byte equality.
     pub compare: Compare,
-    /// Why it differs.
+    /// The reason for the difference.
     #[allow(dead_code)]
     pub reason: &'static str,
 }
@@ -54,24 +54,24 @@ const fn row(words: &'static [&'static str], compare: Compare, reason: &'static 
     Difference { words, compare, reason }
 }
 
-/// Any word of a request.
+/// A wildcard that matches any argument.
 const ANY: &str = "?";
 
-/// Behind the last word of a request.
+/// A marker that matches the end of the request.
 const END: &str = "$";
 
-/// The two servers are asked a moment apart.
+/// The reason for replies that depend on the current time.
 const CLOCK: &str = "the two servers are asked a moment apart";
-/// The order of hash tables is nobody's promise.
+/// The reason for replies in hash table order.
 const ORDER: &str = "the order of a hash table is nobody's promise";
-/// Where a walk stands.
+/// The reason for replies that contain a scan cursor.
 const CURSORS: &str = "cursors are each server's own";
-/// Chance.
-const CHANCE: &str = "it is random";
-/// About the server itself.
+/// The reason for random replies.
+const RANDOM: &str = "it is random";
+/// The reason for replies that describe the server itself.
 const SELF: &str = "each server tells of itself";
 
-/// The list. The first entry that fits a request counts.
+/// All intentional differences. The first matching entry applies.
 pub const DIFFERENCES: &[Difference] = &[
     row(&["ttl"], Compare::Within(1), CLOCK),
     row(&["pttl"], Compare::Within(2000), CLOCK),
@@ -108,15 +108,15 @@ pub const DIFFERENCES: &[Difference] = &[
     row(&["command", "docs"], Compare::Shape, "summaries are in words of our own"),
     row(&["client", "id"], Compare::Shape, "ids are given by each node"),
     row(&["hello"], Compare::Shape, "it names the server, its version and the connection"),
-    row(&["scan"], Compare::Walk, CURSORS),
-    row(&["hscan"], Compare::Walk, CURSORS),
-    row(&["sscan"], Compare::Walk, CURSORS),
-    row(&["zscan"], Compare::Walk, CURSORS),
-    row(&["randomkey"], Compare::Shape, CHANCE),
-    row(&["hrandfield"], Compare::Sample, CHANCE),
-    row(&["srandmember"], Compare::Sample, CHANCE),
-    row(&["zrandmember"], Compare::Sample, CHANCE),
-    row(&["spop"], Compare::Taken, CHANCE),
+    row(&["scan"], Compare::Scan, CURSORS),
+    row(&["hscan"], Compare::Scan, CURSORS),
+    row(&["sscan"], Compare::Scan, CURSORS),
+    row(&["zscan"], Compare::Scan, CURSORS),
+    row(&["randomkey"], Compare::Shape, RANDOM),
+    row(&["hrandfield"], Compare::Sample, RANDOM),
+    row(&["srandmember"], Compare::Sample, RANDOM),
+    row(&["zrandmember"], Compare::Sample, RANDOM),
+    row(&["spop"], Compare::RemovedSample, RANDOM),
     row(&["hgetall"], Compare::Fields(true), ORDER),
     row(&["hkeys"], Compare::Fields(false), ORDER),
     row(&["hvals"], Compare::Fields(false), ORDER),
@@ -150,19 +150,19 @@ pub const DIFFERENCES: &[Difference] = &[
     row(&["info"], Compare::Shape, SELF),
 ];
 
-/// What differs for those inside `EXEC` only.
+/// Differences that apply only to commands queued in a transaction.
 const IN_EXEC: &[Difference] = &[
     row(&["keys"], Compare::Nothing, LATER),
     row(&["randomkey"], Compare::Nothing, LATER),
     row(&["scan"], Compare::Nothing, LATER),
 ];
 
-/// Walks through whole tables lock nothing.
+/// The reason for table scans in a transaction: they take no locks, so they run after the commit.
 const LATER: &str = "served when the rest of the transaction is committed";
 
-/// Commands whose result needs all of their keys together. If these lie in several partitions, the
-/// whole transaction is evaluated where it began, and a table is counted when it is committed.
-const GATHERING: &[&str] = &[
+/// Commands that need all of their keys at once. If the keys span partitions, the whole transaction
+/// is evaluated on the node where it started, and `DBSIZE` is computed at commit time.
+const NEEDS_ALL_KEYS: &[&str] = &[
     "rename",
     "renamenx",
     "copy",
@@ -198,19 +198,20 @@ const GATHERING: &[&str] = &[
     "pfmerge",
 ];
 
-/// How the replies to this request are compared inside an `EXEC` of these.
+/// Returns the comparison for `request` inside a transaction that consists of `queued`.
 pub fn in_exec(request: &[Vec<u8>], queued: &[Vec<Vec<u8>>]) -> Option<Compare> {
     let is = |request: &[Vec<u8>], name: &str| request[0].eq_ignore_ascii_case(name.as_bytes());
-    let gathers = |request: &Vec<Vec<u8>>| GATHERING.iter().any(|name| is(request, name));
-    if is(request, "dbsize") && queued.iter().any(gathers) {
+    let needs_all_keys =
+        |request: &Vec<Vec<u8>>| NEEDS_ALL_KEYS.iter().any(|name| is(request, name));
+    if is(request, "dbsize") && queued.iter().any(needs_all_keys) {
         return Some(Compare::Shape);
     }
     find(IN_EXEC, request).or_else(|| of(request))
 }
 
-/// How the replies to this request are compared; nothing if byte by byte.
+/// Returns the comparison for `request`, or `None` if the replies must match byte for byte.
 pub fn of(request: &[Vec<u8>]) -> Option<Compare> {
-    // Whatever has no star in it is as good as NOSORT.
+    // // A `BY` pattern without `*` is equivalent to `BY NOSORT`.
     if let [name, _, by, pattern, ..] = request
         && (name.eq_ignore_ascii_case(b"sort") || name.eq_ignore_ascii_case(b"sort_ro"))
         && by.eq_ignore_ascii_case(b"by")

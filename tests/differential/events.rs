@@ -1,16 +1,17 @@
-//! What happens to keys, as subscribers of three nodes and of a redis-server hear it.
+//! Compares the keyspace events of a three-node cluster with those of redis-server.
 //!
-//! A seed draws commands over all types and a few keys, which lie on different nodes. Both sides are asked the
-//! same. In the end every key has the same events, in the same order.
+//! A seeded generator produces commands for all data types on a few keys, which are spread across
+//! the nodes. Both sides receive the same commands. Subscribers must then see the same events for
+//! each key, in the same order.
 
-use crate::harness::{Client, Cluster, PATIENCE, Protocol, eventually};
+use crate::harness::{Client, Cluster, Protocol, TIMEOUT, eventually};
 use crate::sides::start_redis;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
-/// `K` is one of the keys, `M` one of a few members, `N` a digit.
+/// Command templates. `K` stands for a key, `M` for one of three members and `N` for a digit.
 const COMMANDS: &[&str] = &[
     "SET K N",
     "SET K N EX 100",
@@ -76,9 +77,9 @@ const COMMANDS: &[&str] = &[
     "LRANGE K 0 -1",
 ];
 
-struct Draw(u64);
+struct Lcg(u64);
 
-impl Draw {
+impl Lcg {
     fn below(&mut self, end: usize) -> usize {
         self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
         (self.0 >> 33) as usize % end
@@ -98,27 +99,29 @@ impl Draw {
     }
 }
 
-/// What a subscriber hears of each key, until a last one changes.
-fn heard(listener: &mut Client) -> BTreeMap<String, Vec<String>> {
-    let mut heard: BTreeMap<String, Vec<String>> = BTreeMap::new();
+/// Collects a subscriber's events by key, until all end-marker keys have been seen and the
+/// connection is idle.
+fn received_events(listener: &mut Client) -> BTreeMap<String, Vec<String>> {
+    let mut received_events: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut last = 0;
-    // The last key of each side is written at several nodes: what was told before has come.
+    // // The end markers are written on several nodes, so earlier events from those nodes arrive
+    // first.
     while last < KEYS.len() {
-        let message = listener.next(PATIENCE).expect("an event");
+        let message = listener.next(TIMEOUT).expect("an event");
         let words: Vec<&str> = message.split('"').collect();
         let (key, event) = (words[5].to_owned(), words[7].to_owned());
         last += usize::from(key.contains(":end:"));
-        heard.entry(key).or_default().push(event);
+        received_events.entry(key).or_default().push(event);
     }
     while let Some(message) = listener.next(Duration::from_millis(500)) {
         let words: Vec<&str> = message.split('"').collect();
-        heard.entry(words[5].to_owned()).or_default().push(words[7].to_owned());
+        received_events.entry(words[5].to_owned()).or_default().push(words[7].to_owned());
     }
-    heard
+    received_events
 }
 
 #[test]
-fn events_are_those_of_redis() {
+fn keyspace_events_match_redis() {
     if !crate::sides::Sides::can_start() {
         eprintln!("SKIPPED: redis-server is not installed");
         return;
@@ -130,23 +133,23 @@ fn events_are_those_of_redis() {
     let mut listeners = [cluster.ports(2).client, port].map(connect);
     let mut clients = ports.map(connect);
     for (client, listener) in clients.iter_mut().zip(&mut listeners) {
-        assert_eq!(client.say("CONFIG SET notify-keyspace-events KA"), "OK");
-        assert!(listener.say("PSUBSCRIBE __keyspace@*").contains("psubscribe"));
+        assert_eq!(client.call("CONFIG SET notify-keyspace-events KA"), "OK");
+        assert!(listener.call("PSUBSCRIBE __keyspace@*").contains("psubscribe"));
     }
-    let mut draw = Draw(1);
-    for _ in 0..crate::number("QUORATE_DIFFERENTIAL_EVENTS", 3_000) {
+    let mut draw = Lcg(1);
+    for _ in 0..crate::env_number("QUORATE_DIFFERENTIAL_EVENTS", 3_000) {
         let command = draw.command();
-        clients.iter_mut().for_each(|client| drop(client.say(&command)));
+        clients.iter_mut().for_each(|client| drop(client.call(&command)));
     }
-    // Other participants of a transaction carry it out a moment after it is answered.
-    eventually("all is carried out", PATIENCE, || {
-        clients[0].say("EXISTS a b c d e f").parse::<u64>().ok()
+    // // A transaction's other participants apply it shortly after the client receives the reply.
+    eventually("all is carried out", TIMEOUT, || {
+        clients[0].call("EXISTS a b c d e f").parse::<u64>().ok()
     });
     for client in &mut clients {
-        KEYS.iter().for_each(|key| assert_eq!(client.say(&format!("SET :end:{key} 1")), "OK"));
+        KEYS.iter().for_each(|key| assert_eq!(client.call(&format!("SET :end:{key} 1")), "OK"));
     }
     let [ours, theirs] = &mut listeners;
-    let (ours, theirs) = (heard(ours), heard(theirs));
+    let (ours, theirs) = (received_events(ours), received_events(theirs));
     assert!(theirs.values().map(Vec::len).sum::<usize>() > 500, "little has happened");
     for (key, expected) in &theirs {
         let had = ours.get(key).cloned().unwrap_or_default();

@@ -1,15 +1,15 @@
-//! What is asked: the rows of `rows.rs`, and dice.
+//! Generates random requests from the patterns in `rows.rs`.
 //!
-//! What a pattern promises is broken now and then (a word more, a word less, a word of another
-//! kind), for errors are answers too.
+//! Some requests are deliberately malformed by adding, removing or replacing an argument, because
+//! error replies must match too.
 
-use crate::rows::{FAMILIES, Family, HAND_OVERS};
+use crate::rows::{BLOCKING_PAIRS, FAMILIES, Family};
 use std::collections::BTreeSet;
 
-/// Connections to each side.
+/// The number of connections to each side.
 pub const CONNECTIONS: usize = 6;
 
-/// Settings that begin with the same values on both sides and say alike what they are not.
+/// Settings that have the same default on both sides and return the same errors for invalid values.
 const SETTINGS: &[&str] = &[
     "activerehashing",
     "busy-reply-threshold",
@@ -40,15 +40,15 @@ const SETTINGS: &[&str] = &[
     "zset-max-listpack-entries",
 ];
 
-/// Commands whose second word names the command proper.
+/// Commands whose first argument is a subcommand.
 const CONTAINERS: &[&str] = &[
     "client", "command", "config", "function", "latency", "memory", "object", "script", "slowlog",
     "xgroup", "xinfo",
 ];
 
-/// Commands that are asked for as they stand: with another word they would pause a server, make it
-/// another one for all that follows, or wait for ever.
-const SENSITIVE: &[&str] = &[
+/// Commands that are never mutated. A changed argument could pause the server, reconfigure it for
+/// all later requests, or block forever.
+const NEVER_MUTATED: &[&str] = &[
     "client",
     "config",
     "debug",
@@ -64,20 +64,21 @@ const SENSITIVE: &[&str] = &[
     "bzmpop",
 ];
 
-/// Commands that choose what they take away. They are asked alone, and both sides hold the same again
-/// before anything else is asked.
-const CHANCY: &[&str] = &["spop"];
+/// Commands that remove random elements. Each is sent alone, and both sides are restored to the
+/// same state before the next request.
+const RANDOM_REMOVALS: &[&str] = &["spop"];
 
-/// Commands over whole tables: their patterns may not be of any length.
-const BRIEF: &[&str] = &["scan", "keys"];
+/// Commands that scan whole tables. Mutation inserts only integers, to keep their glob patterns
+/// short.
+const TABLE_SCANS: &[&str] = &["scan", "keys"];
 
 /// The key of the sorted set whose scores are distances.
 pub const DISTANCES: &str = "d0";
 
-/// What stands for the payload of the last `DUMP` in a request: each side gets its own.
+/// A placeholder for the last `DUMP` payload. Each side substitutes its own.
 pub const DUMPED: &[u8] = b"\x00dumped";
 
-/// The names of all commands of the table, subcommands as `container|name`.
+/// Returns the names of all commands in the pattern table, with subcommands as `container|name`.
 pub fn names() -> impl Iterator<Item = String> {
     FAMILIES.iter().flat_map(|family| family.rows).flat_map(|(_, name, patterns)| {
         let inner = patterns.iter().flat_map(move |pattern| subcommands(name, pattern));
@@ -85,7 +86,7 @@ pub fn names() -> impl Iterator<Item = String> {
     })
 }
 
-/// The subcommands that a pattern may draw.
+/// Returns the subcommands that a pattern can produce.
 fn subcommands(name: &str, pattern: &str) -> Vec<String> {
     if !CONTAINERS.contains(&name) {
         return Vec::new();
@@ -93,35 +94,37 @@ fn subcommands(name: &str, pattern: &str) -> Vec<String> {
     capitals(pattern, 0).map(|word| format!("{name}|{}", word.to_ascii_lowercase())).collect()
 }
 
-/// The words in capitals that may be drawn at a place of a pattern.
+/// Returns the upper-case alternatives at position `at` of a pattern.
 fn capitals(pattern: &str, at: usize) -> impl Iterator<Item = &str> {
     let words = pattern.split_whitespace().nth(at).into_iter().flat_map(|word| word.split('|'));
     words.filter(|word| word.starts_with(|c: char| c.is_ascii_uppercase()))
 }
 
-/// Rows that are no commands: both sides shall say so in the same words.
-fn is_no_command(name: &str) -> bool {
+/// Returns whether `name` is a deliberately unknown command, for which both sides must return the
+/// same error.
+fn is_unknown_command(name: &str) -> bool {
     matches!(name, "nonsense" | "")
 }
 
-/// Whether a request takes away what it chooses itself.
-pub fn is_chancy(request: &[Vec<u8>]) -> bool {
-    CHANCY.iter().any(|name| request[0].eq_ignore_ascii_case(name.as_bytes()))
+/// Returns whether a request removes randomly chosen elements.
+pub fn is_random_removal(request: &[Vec<u8>]) -> bool {
+    RANDOM_REMOVALS.iter().any(|name| request[0].eq_ignore_ascii_case(name.as_bytes()))
 }
 
-/// Requests that are sent in one write, over one connection.
+/// Requests that are sent in one write on one connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Step {
     pub connection: usize,
     pub requests: Vec<Vec<Vec<u8>>>,
-    /// It may have to wait for what the next step does: its replies are read after that.
-    pub waits: bool,
+    /// Whether the step may block until the next step runs. If so, its replies are read after the
+    /// next step.
+    pub may_block: bool,
 }
 
-/// SplitMix64.
-pub struct Dice(pub u64);
+/// A SplitMix64 random number generator.
+pub struct SplitMix64(pub u64);
 
-impl Dice {
+impl SplitMix64 {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -143,8 +146,8 @@ impl Dice {
     }
 }
 
-/// Keys that are made by commands of one type, so that most commands meet what they are made for:
-/// the letter that their names begin with.
+/// A group of keys that hold one data type, identified by the letter in their names. Pools ensure
+/// that most commands find a value of the right type.
 type Pool = char;
 
 const STRING: Pool = 'k';
@@ -153,7 +156,8 @@ const LIST: Pool = 'l';
 const NUMBERS: Pool = 'n';
 const SET: Pool = 's';
 const SORTED_SET: Pool = 'z';
-/// Sorted sets whose members have one score: what a range of members is of others is not defined.
+/// Sorted sets whose members all have the same score. Lexicographic ranges are undefined for other
+/// sorted sets.
 const LEXICAL: Pool = 'y';
 const STREAM: Pool = 'x';
 const GEO: Pool = 'g';
@@ -162,7 +166,7 @@ const HYPERLOGLOG: Pool = 'p';
 const POOLS: &[Pool] =
     &[STRING, HASH, LIST, SET, SORTED_SET, STREAM, NUMBERS, GEO, HYPERLOGLOG, LEXICAL];
 
-/// A command that both sides know.
+/// A command that both sides support.
 struct Row {
     family: usize,
     weight: u32,
@@ -170,32 +174,32 @@ struct Row {
     patterns: Vec<&'static str>,
 }
 
-/// Draws what is asked.
+/// A seeded generator of test steps.
 pub struct Generator {
-    dice: Dice,
+    rng: SplitMix64,
     rows: Vec<Row>,
     makers: Vec<(usize, &'static str)>,
-    hand_overs: Vec<(&'static str, &'static str)>,
-    /// The names of the commands, for those that tell about commands.
+    blocking_pairs: Vec<(&'static str, &'static str)>,
+    /// Command names, used as arguments for `COMMAND`.
     names: Vec<&'static str>,
-    /// The family that most is drawn from in this round.
+    /// The command family that is favoured in this round.
     focus: Option<usize>,
-    /// The id of the last entry of a stream.
+    /// The last generated stream entry ID.
     id: usize,
-    /// Which of many elements is drawn, all different.
+    /// The index of the current element while a `#` pattern generates distinct elements.
     nth: Option<usize>,
-    /// The pool of the last key of any type, that of the last one whose value was dumped, and the
-    /// first key of a step.
+    /// The pool of the last `any` key. The next two fields are the pool of the last dumped key and
+    /// the first key of the step.
     pool: Pool,
     dumped: Pool,
     first: Option<Vec<u8>>,
 }
 
-/// How much more is drawn from the family in focus.
+/// The weight multiplier for the favoured family.
 const FOCUS: u32 = 12;
 
 impl Generator {
-    /// Draws from the commands that are known.
+    /// Creates a generator that uses only the commands in `known`.
     pub fn new(seed: u64, known: &BTreeSet<String>) -> Generator {
         let is_known = |word: &str| known.contains(&word.to_ascii_lowercase());
         let whole = |name: &str, pattern: &&str| {
@@ -204,11 +208,11 @@ impl Generator {
             subcommands(name, pattern).iter().map(String::as_str).chain(about).all(is_known)
         };
         let (mut rows, mut makers) = (Vec::new(), Vec::new());
-        for (family, Family { rows: all, makers: made }) in FAMILIES.iter().enumerate() {
+        for (family, Family { rows: all, setup: made }) in FAMILIES.iter().enumerate() {
             for (weight, name, patterns) in *all {
                 let patterns: Vec<&str> =
                     patterns.iter().copied().filter(|pattern| whole(name, pattern)).collect();
-                if (is_known(name) || is_no_command(name)) && !patterns.is_empty() {
+                if (is_known(name) || is_unknown_command(name)) && !patterns.is_empty() {
                     rows.push(Row { family, weight: *weight, name, patterns });
                 }
             }
@@ -217,14 +221,14 @@ impl Generator {
         }
         let both =
             |(one, other): &&(&str, &str)| capitals(one, 0).chain(capitals(other, 0)).all(is_known);
-        let hand_overs =
-            HAND_OVERS.iter().filter(|_| is_known("blpop")).filter(both).copied().collect();
+        let blocking_pairs =
+            BLOCKING_PAIRS.iter().filter(|_| is_known("blpop")).filter(both).copied().collect();
         let names = rows.iter().map(|row| row.name).collect();
         Generator {
-            dice: Dice(seed),
+            rng: SplitMix64(seed),
             rows,
             makers,
-            hand_overs,
+            blocking_pairs,
             names,
             focus: None,
             id: 0,
@@ -235,20 +239,20 @@ impl Generator {
         }
     }
 
-    /// Steps of about so many commands together.
+    /// Generates a round of steps that total about `commands` commands.
     pub fn round(&mut self, commands: usize) -> Vec<Step> {
         let families = self.rows.last().map_or(0, |row| row.family + 1);
-        self.focus = (!self.dice.once_in(4)).then(|| self.dice.below(families));
+        self.focus = (!self.rng.once_in(4)).then(|| self.rng.below(families));
         self.id = 0;
         let mut steps = Vec::new();
-        self.make(&mut steps, 6);
+        self.create_keys(&mut steps, 6);
         let mut count = 0;
         while count < commands {
             let before = steps.len();
-            match self.dice.below(100) {
+            match self.rng.below(100) {
                 0..4 => self.transaction(&mut steps),
-                4 if !self.hand_overs.is_empty() => self.hand_over(&mut steps),
-                // What was deleted, or is missing in another table.
+                4 if !self.blocking_pairs.is_empty() => self.block_and_wake(&mut steps),
+                // // Recreate keys that were deleted or are missing from another table.
                 5..11 => {
                     let focus = self.focus;
                     let fits =
@@ -256,28 +260,29 @@ impl Generator {
                     let makers: Vec<&str> =
                         self.makers.iter().filter(fits).map(|(_, line)| *line).collect();
                     if !makers.is_empty() {
-                        let line = self.dice.pick(&makers);
+                        let line = self.rng.pick(&makers);
                         let (connection, requests) =
-                            (self.dice.below(CONNECTIONS), vec![self.line(line)]);
-                        steps.push(Step { connection, requests, waits: false });
+                            (self.rng.below(CONNECTIONS), vec![self.line(line)]);
+                        steps.push(Step { connection, requests, may_block: false });
                     }
                 }
                 _ => {
-                    let connection = self.dice.below(CONNECTIONS);
+                    let connection = self.rng.below(CONNECTIONS);
                     let request = self.request();
-                    let alone = is_chancy(&request) || !self.dice.once_in(4);
+                    let alone = is_random_removal(&request) || !self.rng.once_in(4);
                     let mut requests = vec![request];
                     if !alone {
-                        (0..self.dice.below(12)).for_each(|_| requests.push(self.certain()));
+                        (0..self.rng.below(12))
+                            .for_each(|_| requests.push(self.deterministic_request()));
                     }
                     let empties = |request: &Vec<Vec<u8>>| {
                         let name = request[0].to_ascii_lowercase();
                         matches!(&name[..], b"flushall" | b"flushdb" | b"swapdb")
                     };
                     let emptied = requests.iter().any(empties);
-                    steps.push(Step { connection, requests, waits: false });
+                    steps.push(Step { connection, requests, may_block: false });
                     if emptied {
-                        self.make(&mut steps, 3);
+                        self.create_keys(&mut steps, 3);
                     }
                 }
             }
@@ -286,8 +291,9 @@ impl Generator {
         steps
     }
 
-    /// Makes some keys: of the family in focus several times as many.
-    fn make(&mut self, steps: &mut Vec<Step>, times: usize) {
+    /// Adds steps that create keys. Setup requests run `times` times for the favoured family, and a
+    /// third as often for other families.
+    fn create_keys(&mut self, steps: &mut Vec<Step>, times: usize) {
         for (family, line) in self.makers.clone() {
             let times = if self.focus == Some(family) { times } else { times / 3 };
             for _ in 0..times {
@@ -297,62 +303,64 @@ impl Generator {
         }
     }
 
-    /// A transaction of one connection, in one write or several, with others in between: perhaps
-    /// one that changes what is watched.
+    /// Adds a transaction on one connection, either in one write or in several. Other requests may
+    /// run between the writes and modify a watched key.
     fn transaction(&mut self, steps: &mut Vec<Step>) {
-        let connection = self.dice.below(CONNECTIONS);
+        let connection = self.rng.below(CONNECTIONS);
         let say = |word: &str| vec![word.as_bytes().to_vec()];
         let mut requests = Vec::new();
-        if self.dice.once_in(2) {
+        if self.rng.once_in(2) {
             let mut watch = say("WATCH");
-            (0..1 + self.dice.below(2)).for_each(|_| self.draw("any", &mut watch));
+            (0..1 + self.rng.below(2)).for_each(|_| self.expand("any", &mut watch));
             requests.push(watch);
         }
         requests.push(say("MULTI"));
-        (0..self.dice.below(8)).for_each(|_| requests.push(self.certain()));
-        requests.push(say(if self.dice.once_in(12) { "DISCARD" } else { "EXEC" }));
-        if self.dice.once_in(2) {
-            return steps.push(Step { connection, requests, waits: false });
+        (0..self.rng.below(8)).for_each(|_| requests.push(self.deterministic_request()));
+        requests.push(say(if self.rng.once_in(12) { "DISCARD" } else { "EXEC" }));
+        if self.rng.once_in(2) {
+            return steps.push(Step { connection, requests, may_block: false });
         }
         for request in requests {
-            steps.push(Step { connection, requests: vec![request], waits: false });
-            if self.dice.once_in(4) {
-                let (connection, requests) = (self.dice.below(CONNECTIONS), vec![self.certain()]);
-                steps.push(Step { connection, requests, waits: false });
+            steps.push(Step { connection, requests: vec![request], may_block: false });
+            if self.rng.once_in(4) {
+                let (connection, requests) =
+                    (self.rng.below(CONNECTIONS), vec![self.deterministic_request()]);
+                steps.push(Step { connection, requests, may_block: false });
             }
         }
     }
 
-    /// One connection waits for an element, another one brings it.
-    fn hand_over(&mut self, steps: &mut Vec<Step>) {
-        let (taker, giver) = (self.dice.below(CONNECTIONS), 1 + self.dice.below(CONNECTIONS - 1));
-        let (takes, gives) = self.dice.pick(&self.hand_overs);
+    /// Adds a blocking command on one connection and a command that unblocks it on another.
+    fn block_and_wake(&mut self, steps: &mut Vec<Step>) {
+        let (taker, giver) = (self.rng.below(CONNECTIONS), 1 + self.rng.below(CONNECTIONS - 1));
+        let (takes, gives) = self.rng.pick(&self.blocking_pairs);
         self.first = None;
         let takes = self.line(takes);
         let gives = self.line(gives);
-        // A stream has its groups, and is waited for by what is in it already.
+        // // Usually delete the key first, so that the command blocks. Streams are exempt: deletion
+        // would drop their groups, and these reads wait for new entries anyway.
         let lasts = |key: &Vec<u8>| key.contains(&(STREAM as u8));
-        if let Some(key) = self.first.take().filter(|key| !lasts(key) && !self.dice.once_in(4)) {
+        if let Some(key) = self.first.take().filter(|key| !lasts(key) && !self.rng.once_in(4)) {
             let requests = vec![vec![b"DEL".to_vec(), key]];
-            steps.push(Step { connection: taker, requests, waits: false });
+            steps.push(Step { connection: taker, requests, may_block: false });
         }
-        steps.push(Step { connection: taker, requests: vec![takes], waits: true });
+        steps.push(Step { connection: taker, requests: vec![takes], may_block: true });
         let connection = (taker + giver) % CONNECTIONS;
-        steps.push(Step { connection, requests: vec![gives], waits: false });
+        steps.push(Step { connection, requests: vec![gives], may_block: false });
     }
 
-    /// A request of a whole line, command and all.
+    /// Generates a request from a pattern that includes the command name.
     fn line(&mut self, line: &str) -> Vec<Vec<u8>> {
         let mut words = Vec::new();
-        line.split_whitespace().for_each(|symbol| self.draw(symbol, &mut words));
+        line.split_whitespace().for_each(|symbol| self.expand(symbol, &mut words));
         words
     }
 
-    /// A request that leaves the same wherever it is executed.
-    fn certain(&mut self) -> Vec<Vec<u8>> {
+    /// Generates a request that has the same effect on both sides.
+    fn deterministic_request(&mut self) -> Vec<Vec<u8>> {
         loop {
             let request = self.request();
-            if !is_chancy(&request) {
+            if !is_random_removal(&request) {
                 return request;
             }
         }
@@ -361,7 +369,7 @@ impl Generator {
     fn request(&mut self) -> Vec<Vec<u8>> {
         let focus = self.focus;
         let weight = |row: &Row| row.weight * if Some(row.family) == focus { FOCUS } else { 1 };
-        let mut at = self.dice.below(self.rows.iter().map(weight).sum::<u32>() as usize) as u32;
+        let mut at = self.rng.below(self.rows.iter().map(weight).sum::<u32>() as usize) as u32;
         let mut rows = self.rows.iter();
         let row = rows.find(|row| {
             let here = at < weight(row);
@@ -369,79 +377,83 @@ impl Generator {
             here
         });
         let row = row.expect("weights add up");
-        let (name, mut pattern) = (row.name, self.dice.pick(&row.patterns));
-        while pattern.starts_with('!') && !self.dice.once_in(6) {
-            pattern = self.dice.pick(&row.patterns);
+        let (name, mut pattern) = (row.name, self.rng.pick(&row.patterns));
+        while pattern.starts_with('!') && !self.rng.once_in(6) {
+            pattern = self.rng.pick(&row.patterns);
         }
-        let mut words = vec![self.cased(name)];
+        let mut words = vec![self.random_case(name)];
         for symbol in pattern.trim_start_matches("! ").split_whitespace() {
-            self.draw(symbol, &mut words);
+            self.expand(symbol, &mut words);
         }
         if name == "dump" {
-            // Of a key that is not there comes no payload, and the one before stays.
+            // // Dumping a missing key returns no payload, so the previous payload stays in use.
             self.dumped = if self.pool == LEXICAL { SORTED_SET } else { self.pool };
         }
         let lexical = format!("{LEXICAL}0").into_bytes();
         let waits = |word: &Vec<u8>| word.eq_ignore_ascii_case(b"block") || *word == lexical;
-        if SENSITIVE.contains(&name) || words.iter().any(waits) {
+        if NEVER_MUTATED.contains(&name) || words.iter().any(waits) {
             return words;
         }
-        // Promises are broken now and then.
-        match self.dice.below(60) {
+        // // Occasionally make the request malformed.
+        match self.rng.below(60) {
             0 => words.push(self.value()),
             1 if words.len() > 1 => drop(words.pop()),
             2 if words.len() > 1 => {
-                let at = 1 + self.dice.below(words.len() - 1);
-                words[at] = if BRIEF.contains(&name) { self.integer() } else { self.odd() };
+                let at = 1 + self.rng.below(words.len() - 1);
+                words[at] = if TABLE_SCANS.contains(&name) {
+                    self.integer()
+                } else {
+                    self.arbitrary_argument()
+                };
             }
             _ => {}
         }
         words
     }
 
-    fn cased(&mut self, word: &str) -> Vec<u8> {
-        match self.dice.below(4) {
+    fn random_case(&mut self, word: &str) -> Vec<u8> {
+        match self.rng.below(4) {
             0 => word.to_ascii_uppercase().into_bytes(),
             1 => word
                 .bytes()
-                .map(|b| if self.dice.once_in(2) { b } else { b.to_ascii_uppercase() })
+                .map(|b| if self.rng.once_in(2) { b } else { b.to_ascii_uppercase() })
                 .collect(),
             _ => word.to_owned().into_bytes(),
         }
     }
 
-    fn draw(&mut self, symbol: &str, words: &mut Vec<Vec<u8>>) {
+    fn expand(&mut self, symbol: &str, words: &mut Vec<Vec<u8>>) {
         let suffixed = |suffix| symbol.strip_suffix(suffix).filter(|symbol| !symbol.is_empty());
         if let Some(symbol) = suffixed('?') {
-            if self.dice.once_in(2) {
-                self.draw(symbol, words);
+            if self.rng.once_in(2) {
+                self.expand(symbol, words);
             }
             return;
         }
         if let Some(symbol) = suffixed('*') {
-            for _ in 0..self.dice.below(5) {
-                self.draw(symbol, words);
+            for _ in 0..self.rng.below(5) {
+                self.expand(symbol, words);
             }
             return;
         }
         if let Some(symbol) = suffixed('#') {
-            // Seldom, or there would be no small ones.
-            let count = if self.dice.once_in(3) { 129 } else { 3 };
-            let begin = 129 * self.dice.below(5);
+            // // Use the large count rarely, so that some collections stay small.
+            let count = if self.rng.once_in(3) { 129 } else { 3 };
+            let begin = 129 * self.rng.below(5);
             for nth in begin..begin + count {
                 self.nth = Some(nth);
-                self.draw(symbol, words);
+                self.expand(symbol, words);
             }
             self.nth = None;
             return;
         }
         if symbol.contains(',') {
-            return symbol.split(',').for_each(|symbol| self.draw(symbol, words));
+            return symbol.split(',').for_each(|symbol| self.expand(symbol, words));
         }
         if symbol.contains('|') {
             let choices: Vec<&str> = symbol.split('|').collect();
-            let chosen = self.dice.pick(&choices);
-            return self.draw(chosen, words);
+            let chosen = self.rng.pick(&choices);
+            return self.expand(chosen, words);
         }
         let word = match symbol {
             "k" => self.key(STRING),
@@ -455,155 +467,160 @@ impl Generator {
             "geo" => self.key(GEO),
             "hll" => self.key(HYPERLOGLOG),
             "source" => {
-                let pool = if self.dice.once_in(4) { SET } else { SORTED_SET };
+                let pool = if self.rng.once_in(4) { SET } else { SORTED_SET };
                 self.key(pool)
             }
-            // Often nothing is stored, and what was there is gone.
-            "lists" => self.dice.pick(&["l2", "l2", "l2", "l0"]).into(),
-            "sets" => self.dice.pick(&["s2", "s2", "s2", "s0"]).into(),
-            "zsets" => self.dice.pick(&["z2", "z2", "z3", "z3", "z0"]).into(),
+            // // Destination keys. Most commands use the same key, because an empty result deletes
+            // it.
+            "lists" => self.rng.pick(&["l2", "l2", "l2", "l0"]).into(),
+            "sets" => self.rng.pick(&["s2", "s2", "s2", "s0"]).into(),
+            "zsets" => self.rng.pick(&["z2", "z2", "z3", "z3", "z0"]).into(),
             "distances" => DISTANCES.into(),
             "any" => {
-                self.pool = self.dice.pick(POOLS);
-                self.own_key(self.pool)
+                self.pool = self.rng.pick(POOLS);
+                self.pool_key(self.pool)
             }
-            "like" => self.own_key(self.pool),
-            "heir" => self.own_key(self.dumped),
+            "like" => self.pool_key(self.pool),
+            "heir" => self.pool_key(self.dumped),
             "same" => self.first.clone().unwrap_or_default(),
             "v" => self.value(),
             "i" => self.integer(),
             "f" => self.float(),
             "s" => self
-                .dice
+                .rng
                 .pick(&["0", "1", "2", "7", "8", "15", "-1", "-2", "-9", "100", "1023"])
                 .into(),
-            "few" => self.dice.pick(&["1", "1", "2", "2", "3", "3", "5", "10", "200"]).into(),
+            "few" => self.rng.pick(&["1", "1", "2", "2", "3", "3", "5", "10", "200"]).into(),
             "element" => self.element(),
             "number" => self.number(),
             "field" => match self.nth {
                 Some(nth) => format!("field{nth}").into_bytes(),
-                None if self.dice.once_in(12) => self.element(),
-                None => format!("f{}", self.dice.below(6)).into_bytes(),
+                None if self.rng.once_in(12) => self.element(),
+                None => format!("f{}", self.rng.below(6)).into_bytes(),
             },
-            "counter" => format!("c{}", self.dice.below(2)).into_bytes(),
-            "amount" => format!("a{}", self.dice.below(2)).into_bytes(),
-            "place" => format!("place{}", self.dice.below(6)).into_bytes(),
+            "counter" => format!("c{}", self.rng.below(2)).into_bytes(),
+            "amount" => format!("a{}", self.rng.below(2)).into_bytes(),
+            "place" => format!("place{}", self.rng.below(6)).into_bytes(),
             "location" => {
-                let degrees = |dice: &mut Dice, from: usize, to: usize| {
-                    let part = dice.below(10_000);
-                    format!("{}.{part:04}", from + dice.below(to - from)).into_bytes()
+                let degrees = |rng: &mut SplitMix64, from: usize, to: usize| {
+                    let part = rng.below(10_000);
+                    format!("{}.{part:04}", from + rng.below(to - from)).into_bytes()
                 };
-                if self.dice.once_in(40) {
+                if self.rng.once_in(40) {
                     words.push(self.float());
                 } else {
-                    words.push(degrees(&mut self.dice, 0, 30));
+                    words.push(degrees(&mut self.rng, 0, 30));
                 }
-                degrees(&mut self.dice, 35, 60)
+                degrees(&mut self.rng, 35, 60)
             }
             "score" => self.score(),
-            "from" => self.dice.pick(&["-inf", "0", "1", "2", "(1", "(2", "2.5", "-3", "x"]).into(),
-            "to" => self.dice.pick(&["+inf", "inf", "5", "7", "(5", "(9", "4.5", "2", "("]).into(),
-            "first" => self.dice.pick(&["-", "-", "[a", "(b", "[", "(", "[c", "c"]).into(),
-            "last" => self.dice.pick(&["+", "+", "[h", "(g", "[d", "(e", "[z", "-"]).into(),
+            "from" => self.rng.pick(&["-inf", "0", "1", "2", "(1", "(2", "2.5", "-3", "x"]).into(),
+            "to" => self.rng.pick(&["+inf", "inf", "5", "7", "(5", "(9", "4.5", "2", "("]).into(),
+            "first" => self.rng.pick(&["-", "-", "[a", "(b", "[", "(", "[c", "c"]).into(),
+            "last" => self.rng.pick(&["+", "+", "[h", "(g", "[d", "(e", "[z", "-"]).into(),
             "id" => {
                 self.id += 1;
                 let (now, part) = (self.id, self.id % 3);
-                match self.dice.below(8) {
+                match self.rng.below(8) {
                     0 => format!("{now}-*"),
                     1 if part == 0 => format!("{now}"),
                     _ => format!("{now}-{part}"),
                 }
                 .into_bytes()
             }
-            "old" => self.old(),
-            "after" => match self.dice.below(4) {
+            "old" => self.recent_id(),
+            "after" => match self.rng.below(4) {
                 0 => b"-".to_vec(),
-                1 => [b"(".to_vec(), self.old()].concat(),
-                _ => self.old(),
+                1 => [b"(".to_vec(), self.recent_id()].concat(),
+                _ => self.recent_id(),
             },
-            "until" => match self.dice.below(4) {
-                0 => [b"(".to_vec(), self.old()].concat(),
-                1 => self.old(),
+            "until" => match self.rng.below(4) {
+                0 => [b"(".to_vec(), self.recent_id()].concat(),
+                1 => self.recent_id(),
                 _ => b"+".to_vec(),
             },
-            "group" => self.dice.pick(&["g0", "g0", "g0", "g0", "g0", "g0", "g0", "g1"]).into(),
-            "consumer" => self.dice.pick(&["ann", "ann", "bob", "eve"]).into(),
-            // Redis makes a small sorted set a large one to sort it, so these are sorted and no more.
+            "group" => self.rng.pick(&["g0", "g0", "g0", "g0", "g0", "g0", "g0", "g1"]).into(),
+            "consumer" => self.rng.pick(&["ann", "ann", "bob", "eve"]).into(),
+            // // Redis converts a small sorted set to the large encoding when it sorts it, so
+            // `SORT` gets a separate sorted set.
             "sortable" => {
                 let keys = ["l0", "l1", "l2", "{tag}l", "s0", "s1", "s2", "{tag}s", "z3", "z3"];
-                self.dice.pick(&keys).into()
+                self.rng.pick(&keys).into()
             }
-            "weight" => self.dice.pick(&["h*->c0", "h*->c1", "w*", "h*->a0", "h0->c*"]).into(),
-            "other" => self.dice.pick(&["k*", "h*->f0", "h*->c1", "l*", "*", "k0", "h*->"]).into(),
+            "weight" => self.rng.pick(&["h*->c0", "h*->c1", "w*", "h*->a0", "h0->c*"]).into(),
+            "other" => self.rng.pick(&["k*", "h*->f0", "h*->c1", "l*", "*", "k0", "h*->"]).into(),
             "dumped" => DUMPED.to_vec(),
-            // Long enough that nothing expires while two servers are asked in turn.
-            "t" => {
-                self.dice.pick(&["100000", "500000", "900000", "9000000", "0", "-1", "x"]).into()
-            }
-            "T" => self.dice.pick(&["4000000000", "4100000000", "1000000000", "0", "-5"]).into(),
-            "U" => self.dice.pick(&["4000000000", "4100000000", "0", "-5"]).into(),
-            "N" => self.dice.pick(&["4000000000000", "4100000000123", "0"]).into(),
-            "I" => self.odd(),
-            "M" => self.dice.pick(&["4000000000000", "4100000000123", "1000000000000", "0"]).into(),
-            "d" => self.dice.pick(&["0", "0", "0", "1", "2", "15", "16", "-1", "x"]).into(),
-            "b" => self.dice.pick(&["0", "1", "1", "2"]).into(),
+            // // TTLs are long enough that no key expires between the requests to the two servers.
+            "t" => self.rng.pick(&["100000", "500000", "900000", "9000000", "0", "-1", "x"]).into(),
+            "T" => self.rng.pick(&["4000000000", "4100000000", "1000000000", "0", "-5"]).into(),
+            "U" => self.rng.pick(&["4000000000", "4100000000", "0", "-5"]).into(),
+            "N" => self.rng.pick(&["4000000000000", "4100000000123", "0"]).into(),
+            "I" => self.arbitrary_argument(),
+            "M" => self.rng.pick(&["4000000000000", "4100000000123", "1000000000000", "0"]).into(),
+            "d" => self.rng.pick(&["0", "0", "0", "1", "2", "15", "16", "-1", "x"]).into(),
+            "b" => self.rng.pick(&["0", "1", "1", "2"]).into(),
             "g" => {
-                self.dice.pick(&["*", "k*", "?1", "[a-k]*", "k[^1]", "k\\*", "", "nothing"]).into()
+                self.rng.pick(&["*", "k*", "?1", "[a-k]*", "k[^1]", "k\\*", "", "nothing"]).into()
             }
-            "n" if self.dice.once_in(60) => "nonsense".into(),
-            "n" => self.dice.pick(&self.names).into(),
+            "n" if self.rng.once_in(60) => "nonsense".into(),
+            "n" => self.rng.pick(&self.names).into(),
             "c" => {
-                let name = self.dice.pick(SETTINGS);
-                self.cased(name)
+                let name = self.rng.pick(SETTINGS);
+                self.random_case(name)
             }
             "y" => self
-                .dice
+                .rng
                 .pick(&["u1", "i8", "u8", "i16", "u31", "u63", "i64", "u64", "i65", "u0", "x8"])
                 .into(),
-            // Words of the protocol may be written in any case, names may not.
-            itself if itself.starts_with(|c: char| c.is_ascii_uppercase()) => self.cased(itself),
+            // // Keywords are case-insensitive, but names are not.
+            itself if itself.starts_with(|c: char| c.is_ascii_uppercase()) => {
+                self.random_case(itself)
+            }
             itself => itself.into(),
         };
         words.push(word);
     }
 
-    /// A key of a pool, or now and then of another one: its value is of the wrong type.
+    /// Returns a key from `pool`, or occasionally from another pool to cause a type error.
     fn key(&mut self, pool: Pool) -> Vec<u8> {
-        let strange = self.dice.once_in(40);
-        // Whatever has written to them, sorted sets with one score for all would no longer be.
+        let strange = self.rng.once_in(40);
+        // // Exclude the lexical pool, because an arbitrary write could give its members different
+        // scores.
         let others = &POOLS[..POOLS.len() - 1];
-        let pool = if strange { self.dice.pick(others) } else { pool };
-        let key = self.own_key(pool);
+        let pool = if strange { self.rng.pick(others) } else { pool };
+        let key = self.pool_key(pool);
         self.first.get_or_insert_with(|| key.clone());
         key
     }
 
-    /// Few keys, so that they meet; some share a slot, some are odd.
-    fn own_key(&mut self, pool: Pool) -> Vec<u8> {
-        match self.dice.below(24) {
+    /// Returns a key from `pool`. Pools are small so that commands collide. Some keys share a slot,
+    /// and some contain unusual bytes.
+    fn pool_key(&mut self, pool: Pool) -> Vec<u8> {
+        match self.rng.below(24) {
             _ if pool == LEXICAL => format!("{pool}0").into_bytes(),
             0 if pool == STRING => {
-                self.dice.pick(&[&b""[..], b"\x00\xff\r\n", b"{", b"{}k", b" ", b"k*"]).to_vec()
+                self.rng.pick(&[&b""[..], b"\x00\xff\r\n", b"{", b"{}k", b" ", b"k*"]).to_vec()
             }
             0..=5 => format!("{{tag}}{pool}").into_bytes(),
-            _ if pool == STRING => format!("{pool}{}", self.dice.below(6)).into_bytes(),
-            _ => format!("{pool}{}", self.dice.below(3)).into_bytes(),
+            _ if pool == STRING => format!("{pool}{}", self.rng.below(6)).into_bytes(),
+            _ => format!("{pool}{}", self.rng.below(3)).into_bytes(),
         }
     }
 
-    /// An element of a collection: few, so that they meet; some are empty, long, binary or numbers.
+    /// Returns a collection element. There are few distinct elements so that commands collide. Some
+    /// are empty, long, binary or numeric.
     fn element(&mut self) -> Vec<u8> {
         if let Some(nth) = self.nth {
             return format!("m{nth}").into_bytes();
         }
-        match self.dice.below(24) {
+        match self.rng.below(24) {
             0 => Vec::new(),
-            // Just so long that a collection is no small one any more, or not quite.
-            1 => vec![b'y'; self.dice.pick(&[64, 64, 65])],
-            // SORT compares up to a zero byte in Redis.
+            // // Lengths on either side of the limit for the small encoding.
+            1 => vec![b'y'; self.rng.pick(&[64, 64, 65])],
+            // // The zero byte is not first, because Redis's `SORT` stops comparing at a zero byte.
             2 => b"\xff\x00\r\n".to_vec(),
             3..=6 => self.number(),
-            _ => self.dice.pick(&["a", "a", "b", "b", "c", "c", "d", "e", "f", "B"]).into(),
+            _ => self.rng.pick(&["a", "a", "b", "b", "c", "c", "d", "e", "f", "B"]).into(),
         }
     }
 
@@ -611,51 +628,51 @@ impl Generator {
         if let Some(nth) = self.nth {
             return nth.to_string().into_bytes();
         }
-        match self.dice.below(12) {
-            0 => self.dice.pick(&["-1", "-40000", "70000", "5000000000"]).into(),
-            _ => self.dice.below(7).to_string().into_bytes(),
+        match self.rng.below(12) {
+            0 => self.rng.pick(&["-1", "-40000", "70000", "5000000000"]).into(),
+            _ => self.rng.below(7).to_string().into_bytes(),
         }
     }
 
     fn score(&mut self) -> Vec<u8> {
-        match self.dice.below(40) {
+        match self.rng.below(40) {
             0 => self.float(),
-            // Not "-0": Redis keeps its sign in large sorted sets only, and Quorate never does.
-            1 => self.dice.pick(&["inf", "-inf", "+inf", "0"]).into(),
-            2..=8 => self.dice.pick(&["1.5", "-2.25", "0.1", "3.0", "1e3", "1e-5"]).into(),
-            _ => self.dice.below(9).to_string().into_bytes(),
+            // // Avoid "-0": Redis preserves its sign only in large sorted sets, and Quorate never
+            // does.
+            1 => self.rng.pick(&["inf", "-inf", "+inf", "0"]).into(),
+            2..=8 => self.rng.pick(&["1.5", "-2.25", "0.1", "3.0", "1e3", "1e-5"]).into(),
+            _ => self.rng.below(9).to_string().into_bytes(),
         }
     }
 
-    /// The id of an entry that was added a while ago, in one of the streams.
-    fn old(&mut self) -> Vec<u8> {
-        let ago = self.nth.map_or_else(|| self.dice.below(12), |nth| nth % 129);
+    /// Returns the ID of an entry that was recently added to one of the streams.
+    fn recent_id(&mut self) -> Vec<u8> {
+        let ago = self.nth.map_or_else(|| self.rng.below(12), |nth| nth % 129);
         let id = self.id.saturating_sub(ago);
-        match self.dice.below(if self.nth.is_none() { 20 } else { 1_000 }) {
-            0 => self.dice.pick(&["0", "0-0", "0-1", "99999999999-5", "x", "1-", "1-2-3"]).into(),
+        match self.rng.below(if self.nth.is_none() { 20 } else { 1_000 }) {
+            0 => self.rng.pick(&["0", "0-0", "0-1", "99999999999-5", "x", "1-", "1-2-3"]).into(),
             1 => format!("{id}").into_bytes(),
             _ => format!("{id}-{}", id % 3).into_bytes(),
         }
     }
 
     fn value(&mut self) -> Vec<u8> {
-        match self.dice.below(8) {
+        match self.rng.below(8) {
             0 => Vec::new(),
-            1 => (0..self.dice.below(40)).map(|_| self.dice.next() as u8).collect(),
-            2 => vec![b'x'; self.dice.pick(&[43, 44, 45, 100, 5000])],
+            1 => (0..self.rng.below(40)).map(|_| self.rng.next() as u8).collect(),
+            2 => vec![b'x'; self.rng.pick(&[43, 44, 45, 100, 5000])],
             3 => self.integer(),
             4 => self.float(),
-            _ => self
-                .dice
-                .pick(&["a", "hello", "foobar", "ohmytext", "mynewtext", "A b", "0"])
-                .into(),
+            _ => {
+                self.rng.pick(&["a", "hello", "foobar", "ohmytext", "mynewtext", "A b", "0"]).into()
+            }
         }
     }
 
     fn integer(&mut self) -> Vec<u8> {
-        match self.dice.below(12) {
+        match self.rng.below(12) {
             0 => self
-                .dice
+                .rng
                 .pick(&[
                     "9223372036854775807",
                     "-9223372036854775808",
@@ -666,33 +683,34 @@ impl Generator {
                 ])
                 .into(),
             1 => self
-                .dice
+                .rng
                 .pick(&["", " 1", "1 ", "+1", "01", "-0", "1.0", "1e3", "0x10", "abc", "--1"])
                 .into(),
-            _ => (self.dice.below(200) as i64 - 100).to_string().into_bytes(),
+            _ => (self.rng.below(200) as i64 - 100).to_string().into_bytes(),
         }
     }
 
     fn float(&mut self) -> Vec<u8> {
-        match self.dice.below(6) {
+        match self.rng.below(6) {
             0 => self
-                .dice
+                .rng
                 .pick(&[
                     "inf", "-inf", "nan", "1e400", "1e-400", "", " 1.5", "1.5 ", "0x1p3", "1e17",
                     "5.0e3",
                 ])
                 .into(),
             _ => self
-                .dice
+                .rng
                 .pick(&["0.1", "-0.1", "3.25", "10.5", "1e2", "-5", "200", "0.000001", "3.0"])
                 .into(),
         }
     }
 
-    /// Anything but a time so short that it may pass between one server's turn and the other's.
-    fn odd(&mut self) -> Vec<u8> {
+    /// Returns an arbitrary argument, except an integer small enough to be a TTL that expires
+    /// between the requests to the two servers.
+    fn arbitrary_argument(&mut self) -> Vec<u8> {
         loop {
-            let word = match self.dice.below(3) {
+            let word = match self.rng.below(3) {
                 0 => self.integer(),
                 1 => self.float(),
                 _ => self.value(),

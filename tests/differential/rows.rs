@@ -1,53 +1,68 @@
-//! What may be asked: a table of commands with patterns of arguments, for each type of values.
+//! The commands that the generator can produce, with argument patterns, grouped by data type.
 //!
-//! In a pattern a word in capitals or digits is itself, and so is any that has no meaning here. The
-//! others stand for arguments drawn at random:
+//! In a pattern, upper-case keywords, numbers and unrecognised words are literals. The following
+//! symbols expand to random arguments:
 //!
-//! - `k` a key of a string, `hash list set zset stream geo hll` one of that type, `numbers` a list of
-//!   integers, `lex` a sorted set with one score for all, `source` a set or a sorted set, `lists sets
-//!   zsets` one to store to, `distances` one for those that `STOREDIST` makes, `any` a key of any type, `like` one of the same type as the last `any`,
-//!   `same` the first key of the step;
-//! - `v` a value, `i` an integer, `f` a float, `s` a small position, `few` a small number;
-//!   `element`, `number`, `field`, `counter` (a field with an integer), `amount` (one with a float),
-//!   `place` (a member of a `geo`), `location`;
-//! - `score`; `from` and `to`, bounds of scores; `first` and `last`, bounds of members;
-//! - `id` the id of a new entry, `old` one that may be there, `after` and `until`, bounds of ids,
-//!   `group`, `consumer`;
-//! - `sortable` a key for `SORT`, `weight` and `other` its patterns for what it sorts by and what it
-//!   gets;
-//! - `t` seconds or milliseconds to live, `T` an absolute time in seconds, `M` one in milliseconds,
-//!   `U` and `N` those without the past, `I` an integer that is no short time;
-//! - `d` a table, `b` a bit's value, `g` a glob, `n` a command's name, `c` a setting's, `y` a
-//!   bitfield's type, `dumped` what the last `DUMP` answered, `heir` a key like the one that
-//!   it was asked for.
+//! | Symbol | Expands to |
+//! | --- | --- |
+//! | `k` | a string key |
+//! | `hash`, `list`, `set`, `zset`, `stream`, `geo`, `hll` | a key of that type |
+//! | `numbers` | the key of a list of integers |
+//! | `lex` | the key of a sorted set whose scores are all equal |
+//! | `source` | the key of a set or sorted set |
+//! | `lists`, `sets`, `zsets` | a destination key |
+//! | `distances` | the destination key for `STOREDIST` |
+//! | `any`, `like` | a key of any type; a key of the same type as the last `any` |
+//! | `same` | the first key of the step |
+//! | `v`, `i`, `f` | a value, an integer, a float |
+//! | `s`, `few` | a small position, a small count |
+//! | `element`, `number` | a collection element, a numeric element |
+//! | `field`, `counter`, `amount` | a hash field with any value, an integer, a float |
+//! | `place`, `location` | a member of a `geo` key, a longitude and latitude |
+//! | `score`, `from`, `to` | a score, a minimum score, a maximum score |
+//! | `first`, `last` | lexicographic bounds |
+//! | `id`, `old` | a new stream entry ID, an ID that may exist |
+//! | `after`, `until` | bounds of stream entry IDs |
+//! | `group`, `consumer` | a consumer group, a consumer |
+//! | `sortable`, `weight`, `other` | a key, a `BY` pattern and a `GET` pattern for `SORT` |
+//! | `t` | a TTL in seconds or milliseconds |
+//! | `T`, `M` | a Unix time in seconds, in milliseconds |
+//! | `U`, `N` | like `T` and `M`, without valid times in the past |
+//! | `I` | any argument except a short TTL |
+//! | `d`, `b`, `g` | a table number, a bit value, a glob |
+//! | `n`, `c`, `y` | a command name, a setting name, a bitfield type |
+//! | `dumped`, `heir` | the last `DUMP` payload, a key of the dumped type |
 //!
-//! `x,y` is both, `x|y` one of them, `x?` is drawn or not, `x*` up to four times, `x#` three times or
-//! more often than a small collection has elements, each time another one. A pattern that begins
-//! with `!` is wrong, and drawn less often.
+//! Operators combine symbols:
+//!
+//! - `x,y` produces both, and `x|y` one of the two.
+//! - `x?` is optional, and `x*` repeats up to four times.
+//! - `x#` produces distinct values: either three, or more than the small encoding holds.
+//! - A leading `!` marks an invalid pattern, which is chosen less often.
 
-/// A command: how often it is drawn, its name, and patterns of what may follow.
+/// A command's weight, name and argument patterns.
 pub type Row = (u32, &'static str, &'static [&'static str]);
 
-/// Commands that belong together: a round draws from one family more than from others.
+/// A group of related commands. A round usually favours one family.
 pub struct Family {
-    /// Its commands.
+    /// The commands in the family.
     pub rows: &'static [Row],
-    /// Requests that make some keys for them when a round begins.
-    pub makers: &'static [&'static str],
+    /// Setup requests that create keys for these commands at the start of a round.
+    pub setup: &'static [&'static str],
 }
 
-/// All of them.
+/// All command families.
 pub const FAMILIES: &[Family] = &[
-    Family { rows: STRINGS, makers: &["SET k v", "SET k i"] },
-    Family { rows: KEYS, makers: &["RPUSH numbers number number number", "SET k i"] },
-    Family { rows: SERVER, makers: &[] },
+    Family { rows: STRINGS, setup: &["SET k v", "SET k i"] },
+    Family { rows: KEYS, setup: &["RPUSH numbers number number number", "SET k i"] },
+    Family { rows: SERVER, setup: &[] },
     Family {
         rows: HASHES,
-        makers: &["HSET hash field v field v counter 7 amount 1.5", "HSET hash field,v#"],
+        setup: &["HSET hash field v field v counter 7 amount 1.5", "HSET hash field,v#"],
     },
     Family {
         rows: LISTS,
-        makers: &[
+        setup: &[
             "RPUSH list element element element element",
             "RPUSH list element#",
             "RPUSH numbers number number",
@@ -55,11 +70,11 @@ pub const FAMILIES: &[Family] = &[
     },
     Family {
         rows: SETS,
-        makers: &["SADD set element element element", "SADD set number number", "SADD set number#"],
+        setup: &["SADD set element element element", "SADD set number number", "SADD set number#"],
     },
     Family {
         rows: SORTED_SETS,
-        makers: &[
+        setup: &[
             "ZADD zset score element score element score element",
             "ZADD zset score,element#",
             "ZADD lex 0 element 0 element 0 element 0 element",
@@ -67,7 +82,7 @@ pub const FAMILIES: &[Family] = &[
     },
     Family {
         rows: STREAMS,
-        makers: &[
+        setup: &[
             "XADD stream id field v",
             "XADD stream id field v field v",
             "XGROUP CREATE x0 g0|g0|g1 0 MKSTREAM",
@@ -79,19 +94,19 @@ pub const FAMILIES: &[Family] = &[
     },
     Family {
         rows: PLACES,
-        makers: &[
+        setup: &[
             "GEOADD geo location place location place location place location place",
             "GEOADD geo location place location place",
         ],
     },
-    Family { rows: HYPERLOGLOGS, makers: &["PFADD hll element element", "PFADD hll element#"] },
+    Family { rows: HYPERLOGLOGS, setup: &["PFADD hll element element", "PFADD hll element#"] },
 ];
 
-/// Those that are about one type of values each.
-pub const OF_TYPES: std::ops::RangeFrom<usize> = 3..;
+/// The indices of the families that each cover a single data type.
+pub const DATA_TYPE_FAMILIES: std::ops::RangeFrom<usize> = 3..;
 
-/// Somebody waits for what somebody else brings: both requests, over two connections.
-pub const HAND_OVERS: &[(&str, &str)] = &[
+/// Pairs of a blocking request and a request that unblocks it from another connection.
+pub const BLOCKING_PAIRS: &[(&str, &str)] = &[
     ("BLPOP|BRPOP list list* 10", "LPUSH|RPUSH same element element*"),
     ("BLPOP|BRPOP list list 10", "LINSERT same BEFORE element element"),
     ("BRPOPLPUSH list list 10", "RPUSH same element"),
@@ -203,7 +218,8 @@ const KEYS: &[Row] = &[
     (8, "copy", &["any like", "any like REPLACE", "any like DB d", "any like DB d REPLACE?"]),
     (3, "move", &["any d"]),
     (1, "swapdb", &["d d"]),
-    // GT and LT only with times that the clock does not move: a millisecond decides otherwise.
+    // // `GT` and `LT` are tested only with absolute times. With relative times, one millisecond
+    // could change the result.
     (4, "expire", &["any t", "any t NX|XX", "any I", "any t NX XX", "any t GT LT"]),
     (3, "pexpire", &["any t", "any t NX|XX", "any I"]),
     (2, "expireat", &["any T", "any T NX|XX|GT|LT", "any i"]),
@@ -259,7 +275,7 @@ const KEYS: &[Row] = &[
 ];
 
 const SERVER: &[Row] = &[
-    // Whole transactions are drawn apart: see Generator::transaction.
+    // // `Generator::transaction` generates complete transactions separately.
     (3, "multi", &[""]),
     (9, "exec", &[""]),
     (3, "discard", &[""]),
@@ -496,7 +512,7 @@ const LISTS: &[Row] = &[
         ],
     ),
     (5, "rpoplpush", &["list list"]),
-    // With a time so short that two servers may wait it out, and never none, which is for ever.
+    // // Timeouts are short enough to wait out on both servers, and never 0, which blocks forever.
     (3, "blpop", &["list list* 0.01", "! list -1|x", "list list 0.02"]),
     (3, "brpop", &["list list* 0.01", "! list -1|x", "list list 0.02"]),
     (2, "brpoplpush", &["list list 0.01", "! list list -1|x"]),
@@ -694,7 +710,8 @@ const STREAMS: &[Row] = &[
             "stream NOMKSTREAM id field v",
             "stream MAXLEN =? few id field v",
             "stream MINID =? old id field v",
-            // How much more than it must a stream keeps is nobody's promise: here all or nothing.
+            // // The result of approximate trimming is unspecified, so trim either everything or
+            // nothing.
             "stream MAXLEN ~ 0|100000 LIMIT,few? id field v",
             "stream MINID ~ 0 id field v",
             "! stream MAXLEN 5 LIMIT 5 id field v",
@@ -881,8 +898,8 @@ const PLACES: &[Row] = &[
     (3, "georadiusbymember_ro", &["geo place 5000 KM ASC WITHDIST?"]),
 ];
 
-// Redis notes in a HyperLogLog what `PFCOUNT` of one key comes to, which only reads here. So it is asked of
-// a key that nothing else reads.
+// // In Redis, a single-key `PFCOUNT` caches its result in the value, whereas in Quorate it is
+// read-only. That form therefore uses a key that no other command reads.
 const HYPERLOGLOGS: &[Row] = &[
     (
         12,
@@ -891,7 +908,7 @@ const HYPERLOGLOGS: &[Row] = &[
     ),
     (8, "pfcount", &["hll hll hll hll*", "COUNTED"]),
     (5, "pfmerge", &["hll hll*", "hll"]),
-    // The bytes are Redis's own.
+    // // The stored bytes must match Redis's format.
     (5, "get", &["hll"]),
     (3, "strlen", &["hll"]),
     (2, "pfdebug", &["GETREG|DECODE|ENCODING|TODENSE hll", "ENCODING|DECODE hll", "! v hll"]),

@@ -1,37 +1,38 @@
-//! Scripts side by side with redis-server: small random ones, made of the generator's commands, and a list of
-//! cases of Lua and its libraries.
+//! Compares Lua scripting with redis-server, using small random scripts built from the generator's
+//! commands and a fixed list of cases for Lua and its libraries.
 
-use crate::generator::{CONNECTIONS, Dice, Generator, Step};
+use crate::generator::{CONNECTIONS, Generator, SplitMix64, Step};
 use crate::sides::Sides;
-use crate::{COMMANDS, ROUND, compare_rounds, differences, number, tell};
+use crate::{COMMANDS, ROUND, compare_rounds, differences, env_number, format_mismatch};
 use quorate_commands::spec;
 
 type Request = Vec<Vec<u8>>;
 
-/// Whether a request is on data, and its reply has to be the same bytes on both sides.
+/// Returns whether a request can go into a script: it must be a data command whose replies match
+/// byte for byte.
 fn suits_script(request: &Request) -> bool {
     let Some(spec) = spec::lookup(&request[0]) else { return false };
-    // A payload is each side's own. In a script Redis sorts sets that it is told not to sort.
+    // // `DUMP` payloads differ between the sides. Inside a script, Redis sorts sets even with
+    // `BY NOSORT`.
     let is_own = matches!(spec.name, "dump" | "restore" | "swapdb" | "sort" | "sort_ro");
     let is_on_data = spec.data().is_some() && spec.name != "watch" || spec.name == "xgroup";
     is_on_data && differences::of(request).is_none() && !is_own
 }
 
-/// A script that calls these commands. Some of their keys are declared, and the others are not.
-fn script_of(requests: &[Request], dice: &mut Dice) -> Request {
+/// Builds an `EVAL` request whose script calls `requests`. Only some of the keys are declared.
+fn script_of(requests: &[Request], rng: &mut SplitMix64) -> Request {
     let (mut keys, mut args) = (Vec::new(), Vec::new());
-    let mut text = String::from(dice.pick(&["", "", "", "redis.setresp(3) "])) + "local told = {}";
+    let mut text = String::from(rng.pick(&["", "", "", "redis.setresp(3) "])) + "local told = {}";
     for request in requests {
         let mut words = Vec::new();
         for (at, word) in request.iter().enumerate() {
-            let is_declared = at == 1 && !dice.once_in(3);
+            let is_declared = at == 1 && !rng.once_in(3);
             let (list, name) = if is_declared { (&mut keys, "KEYS") } else { (&mut args, "ARGV") };
             list.push(word.clone());
             words.push(format!("{name}[{}]", list.len()));
         }
-        let call =
-            format!("redis.{}({})", dice.pick(&["pcall", "pcall", "call"]), words.join(", "));
-        text += &match dice.below(12) {
+        let call = format!("redis.{}({})", rng.pick(&["pcall", "pcall", "call"]), words.join(", "));
+        text += &match rng.below(12) {
             0 => format!("\ntable.insert(told, type({call}))"),
             1 => format!(
                 "\nif {call} then table.insert(told, 1.5) else table.insert(told, true) end"
@@ -40,28 +41,28 @@ fn script_of(requests: &[Request], dice: &mut Dice) -> Request {
             _ => format!("\ntable.insert(told, {call} or 'nothing')"),
         };
     }
-    text += match dice.below(16) {
+    text += match rng.below(16) {
         0 => "\nerror('on purpose')",
         1 => "\nreturn told[1]",
         2 => "\nreturn redis.error_reply('MINE ' .. #told)",
         _ => "\nreturn told",
     };
-    let name = if dice.once_in(16) { "EVAL_RO" } else { "EVAL" };
+    let name = if rng.once_in(16) { "EVAL_RO" } else { "EVAL" };
     let head = [name.into(), text.into_bytes(), keys.len().to_string().into_bytes()];
     head.into_iter().chain(keys).chain(args).collect()
 }
 
-/// Turns most commands of a round into scripts. The others see what those have left.
-fn scripted(mut round: Vec<Step>, dice: &mut Dice) -> Vec<Step> {
-    for step in round.iter_mut().filter(|step| !step.waits) {
-        // It cannot stand beside a script in a transaction.
+/// Wraps most commands of a round in scripts. The remaining commands observe the scripts' effects.
+fn scripted(mut round: Vec<Step>, rng: &mut SplitMix64) -> Vec<Step> {
+    for step in round.iter_mut().filter(|step| !step.may_block) {
+        // // `SWAPDB` cannot share a transaction with a script.
         step.requests.retain(|request| !request[0].eq_ignore_ascii_case(b"swapdb"));
         let requests = std::mem::take(&mut step.requests);
         let mut rest = &requests[..];
         while let Some(first) = rest.first() {
-            let count = rest.iter().take(dice.below(6)).take_while(|one| suits_script(one)).count();
+            let count = rest.iter().take(rng.below(6)).take_while(|one| suits_script(one)).count();
             step.requests.push(if count > 0 {
-                script_of(&rest[..count], dice)
+                script_of(&rest[..count], rng)
             } else {
                 first.clone()
             });
@@ -78,28 +79,31 @@ fn sides() -> Option<Sides> {
     Sides::can_start().then(Sides::start)
 }
 
-/// Asks both sides for each request, over connections to all nodes.
+/// Compares the replies to each request, rotating through connections to all nodes.
 fn compare_each(sides: &mut Sides, protocol: &str, requests: impl Iterator<Item = Request>) {
     let hello = std::iter::repeat_n(vec!["HELLO".into(), protocol.into()], CONNECTIONS);
     let step = |(at, request)| Step {
         connection: at % CONNECTIONS,
         requests: vec![request],
-        waits: false,
+        may_block: false,
     };
     let steps: Vec<Step> = hello.chain(requests).enumerate().map(step).collect();
     if let Err(mismatch) = sides.run(&steps) {
-        panic!("RESP{protocol}:\n{}", tell(&steps[mismatch.step..=mismatch.step], &mismatch));
+        panic!(
+            "RESP{protocol}:\n{}",
+            format_mismatch(&steps[mismatch.step..=mismatch.step], &mismatch)
+        );
     }
 }
 
 #[test]
-fn random_scripts_do_what_they_do_in_redis() {
+fn random_scripts_match_redis() {
     let Some(mut sides) = sides() else { return };
-    let mut dice = Dice(number("QUORATE_DIFFERENTIAL_SEED", 1) as u64);
-    let commands = number("QUORATE_DIFFERENTIAL", COMMANDS / 2);
-    let round = |generator: &mut Generator| scripted(generator.round(ROUND), &mut dice);
+    let mut rng = SplitMix64(env_number("QUORATE_DIFFERENTIAL_SEED", 1) as u64);
+    let commands = env_number("QUORATE_DIFFERENTIAL", COMMANDS / 2);
+    let round = |generator: &mut Generator| scripted(generator.round(ROUND), &mut rng);
     compare_rounds(&mut sides, commands, round);
-    let (asked, refused) = sides.tally["eval"];
+    let (asked, refused) = sides.counts["eval"];
     assert!(
         asked > commands / 4 && refused < asked / 2,
         "{refused} of {asked} scripts have failed"
@@ -107,7 +111,7 @@ fn random_scripts_do_what_they_do_in_redis() {
 }
 
 #[test]
-fn lua_and_its_libraries_are_those_of_redis() {
+fn lua_and_its_libraries_match_redis() {
     let Some(mut sides) = sides() else { return };
     let cases = include_str!("lua_cases.txt").lines();
     let cases = cases.filter(|line| !line.is_empty() && !line.starts_with('#'));
@@ -117,7 +121,7 @@ fn lua_and_its_libraries_are_those_of_redis() {
 }
 
 #[test]
-fn scripts_and_functions_are_looked_after_as_in_redis() {
+fn script_and_function_management_matches_redis() {
     const ONE: &str = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
     const LINES: &[&str] = &[
         "SCRIPT|FLUSH",

@@ -1,25 +1,26 @@
-//! Both sides of the comparison: three nodes and a redis-server, with as many connections to each.
+//! The two sides of the comparison: a three-node cluster and a redis-server, with the same number
+//! of connections to each.
 
-use crate::comparison::{distinct, drawn, elements, same, same_exec, value};
+use crate::comparison::{distinct, elements, same, same_exec, sampled_elements, value};
 use crate::differences::{self, Compare};
-use crate::generator::{CONNECTIONS, DUMPED, Step, is_chancy};
-use crate::harness::{Cluster, PATIENCE, Process, dial, eventually, free_port};
+use crate::generator::{CONNECTIONS, DUMPED, Step, is_random_removal};
+use crate::harness::{Cluster, Process, TIMEOUT, dial, eventually, free_port};
 use quorate_resp::{ReplyReader, Value, encode_request};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
-/// A connection that returns replies as the bytes they are.
-struct Wire {
+/// A connection that returns replies as raw bytes.
+struct RawConnection {
     stream: TcpStream,
     input: Vec<u8>,
     reader: ReplyReader,
 }
 
-impl Wire {
-    fn dial(port: u16) -> Wire {
-        Wire { stream: dial(port), input: Vec::new(), reader: ReplyReader::new() }
+impl RawConnection {
+    fn dial(port: u16) -> RawConnection {
+        RawConnection { stream: dial(port), input: Vec::new(), reader: ReplyReader::new() }
     }
 
     fn send(&mut self, requests: &[Vec<Vec<u8>>]) {
@@ -47,13 +48,13 @@ impl Wire {
         }
     }
 
-    fn ask<W: AsRef<[u8]>>(&mut self, words: &[W]) -> Vec<u8> {
+    fn request<W: AsRef<[u8]>>(&mut self, words: &[W]) -> Vec<u8> {
         let words: Vec<Vec<u8>> = words.iter().map(|word| word.as_ref().to_vec()).collect();
         self.send(std::slice::from_ref(&words));
         self.receive(&words)
     }
 
-    /// Whether something has arrived that was not read.
+    /// Returns whether unread reply data has arrived.
     fn has_reply(&self) -> bool {
         self.stream.set_nonblocking(true).expect("a socket");
         let seen = self.stream.peek(&mut [0]);
@@ -64,30 +65,30 @@ impl Wire {
 
 /// The connections to one side.
 struct Side {
-    wires: Vec<Wire>,
-    /// Its number of each connection.
+    connections: Vec<RawConnection>,
+    /// The `CLIENT ID` of each connection.
     ids: Vec<Vec<u8>>,
-    /// One that asks about the others, for each.
-    observers: Vec<Wire>,
-    /// What the last `DUMP` answered.
+    /// One extra connection per node, used to inspect and unblock the test connections.
+    observers: Vec<RawConnection>,
+    /// The payload returned by the last `DUMP`.
     dumped: Vec<u8>,
 }
 
 impl Side {
     fn dial(ports: [u16; 3]) -> Side {
-        let dial = || (0..CONNECTIONS).map(|n| Wire::dial(ports[n % 3]));
+        let dial = || (0..CONNECTIONS).map(|n| RawConnection::dial(ports[n % 3]));
         let mut side = Side {
-            wires: dial().collect(),
+            connections: dial().collect(),
             ids: Vec::new(),
             observers: dial().take(3).collect(),
             dumped: DUMPED.to_vec(),
         };
-        // A busy machine may have nodes lose sight of each other for a moment.
-        eventually("all tables are empty", PATIENCE, || {
-            (side.wires[0].ask(&["FLUSHALL"]) == b"+OK\r\n").then_some(())
+        // // Retry, because nodes on a busy machine can briefly lose contact with each other.
+        eventually("all tables are empty", TIMEOUT, || {
+            (side.connections[0].request(&["FLUSHALL"]) == b"+OK\r\n").then_some(())
         });
-        for wire in &mut side.wires {
-            let id = wire.ask(&["CLIENT", "ID"]);
+        for wire in &mut side.connections {
+            let id = wire.request(&["CLIENT", "ID"]);
             side.ids.push(id[1..id.len() - 2].to_vec());
         }
         side
@@ -97,11 +98,11 @@ impl Side {
         let mine = |word: &Vec<u8>| if word == DUMPED { self.dumped.clone() } else { word.clone() };
         let requests: Vec<Vec<Vec<u8>>> =
             step.requests.iter().map(|request| request.iter().map(mine).collect()).collect();
-        self.wires[step.connection].send(&requests);
+        self.connections[step.connection].send(&requests);
     }
 
     fn receive(&mut self, connection: usize, request: &[Vec<u8>]) -> Vec<u8> {
-        let reply = self.wires[connection].receive(request);
+        let reply = self.connections[connection].receive(request);
         if request[0].eq_ignore_ascii_case(b"dump")
             && reply != b"+QUEUED\r\n"
             && let Value::Bulk(payload) = value(&reply)
@@ -111,32 +112,33 @@ impl Side {
         reply
     }
 
-    /// Waits until a connection has a reply, or is known to wait for one.
-    fn settle(&mut self, connection: usize) {
-        eventually("a reply, or a client that waits", PATIENCE, || {
-            let clients = self.observers[connection % 3].ask(&["INFO", "clients"]);
+    /// Waits until the connection has a reply or its node reports a blocked client.
+    fn wait_for_reply_or_block(&mut self, connection: usize) {
+        eventually("a reply, or a client that waits", TIMEOUT, || {
+            let clients = self.observers[connection % 3].request(&["INFO", "clients"]);
             let waits = !clients.windows(17).any(|text| text == b"blocked_clients:0");
-            (waits || self.wires[connection].has_reply()).then_some(())
+            (waits || self.connections[connection].has_reply()).then_some(())
         });
     }
 }
 
-/// A reply that differs.
+/// A request to which the two sides replied differently.
 pub struct Mismatch {
-    /// Which step asked for it.
+    /// The index of the step that contains the request.
     pub step: usize,
-    /// The last step that was sent before it was answered.
+    /// The index of the last step sent before the reply was read.
     pub sent: usize,
-    /// Which of the step's requests.
+    /// The index of the request within its step.
     pub nth: usize,
-    /// What was asked.
+    /// The request's arguments, including the command name.
     request: Vec<Vec<u8>>,
     pub ours: Vec<u8>,
     pub theirs: Vec<u8>,
 }
 
 impl Mismatch {
-    /// Differences of one kind are one thing to mend: the command, and how each side began.
+    /// Returns a key that groups mismatches with the same likely cause: the command name and the
+    /// start of each reply.
     pub fn kind(&self) -> (Vec<u8>, Vec<u8>, Vec<u8>) {
         let head = |reply: &[u8]| match reply.first() {
             Some(b'-') => {
@@ -149,75 +151,74 @@ impl Mismatch {
     }
 }
 
-/// What is judged.
+/// The system under test.
 #[expect(dead_code, reason = "they are there to end with the test")]
-enum Judged {
+enum SystemUnderTest {
     Quorate(Cluster),
     Redis(Process),
 }
 
-/// What is judged, and a redis-server.
+/// The system under test and the reference redis-server.
 pub struct Sides {
     ports: [u16; 3],
     redis_port: u16,
-    /// Of each command, how often it was asked and how often the answer was an error.
-    pub tally: BTreeMap<String, (usize, usize)>,
-    _judged: Judged,
+    /// The number of requests and of error replies, by command name.
+    pub counts: BTreeMap<String, (usize, usize)>,
+    _system: SystemUnderTest,
     _redis: Process,
 }
 
-/// Starts a redis-server; its port.
-/// A redis-server, and its port.
+/// Starts a redis-server and returns its port and process.
 pub fn start_redis() -> (u16, Process) {
     let port = free_port();
     let mut command = Command::new("redis-server");
     command.args(["--port", &port.to_string(), "--save", "", "--appendonly", "no"]);
     command.args(["--bind", "127.0.0.1", "--protected-mode", "no"]);
     command.args(["--enable-debug-command", "yes"]);
-    // What SORT does by the order of a language, it does by bytes.
+    // // Make `SORT ALPHA` compare bytes instead of using the locale's collation.
     command.env("LC_ALL", "C");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let child = command.spawn().expect("redis-server is installed: it is what we compare with");
     let redis = Process::adopt(child);
-    eventually("redis-server listens", PATIENCE, || TcpStream::connect(("127.0.0.1", port)).ok());
-    let version = Wire::dial(port).ask(&["INFO", "server"]);
+    eventually("redis-server listens", TIMEOUT, || TcpStream::connect(("127.0.0.1", port)).ok());
+    let version = RawConnection::dial(port).request(&["INFO", "server"]);
     let text = String::from_utf8_lossy(&version).into_owned();
     assert!(text.contains("redis_version:7."), "another version of Redis:\n{text}");
     (port, redis)
 }
 
 impl Sides {
-    /// Whether there is a redis-server to compare with.
+    /// Returns whether redis-server is installed.
     pub fn can_start() -> bool {
         let mut command = Command::new("redis-server");
         command.arg("--version").stdout(Stdio::null()).stderr(Stdio::null());
         command.status().is_ok_and(|status| status.success())
     }
 
-    /// Three nodes beside a redis-server.
+    /// Starts a three-node cluster and a redis-server.
     pub fn start() -> Sides {
-        // As Redis has it: `CONFIG GET` tells it.
+        // // Match Redis's default value size limit, which `CONFIG GET` reports.
         let cluster = Cluster::start_with("limits: { value: 512MiB }\n");
-        Sides::of([1, 2, 3].map(|id| cluster.ports(id).client), Judged::Quorate(cluster))
+        Sides::of([1, 2, 3].map(|id| cluster.ports(id).client), SystemUnderTest::Quorate(cluster))
     }
 
-    /// Two servers of Redis.
+    /// Starts two Redis servers to compare with each other.
     pub fn start_two_redis() -> Sides {
         let (port, redis) = start_redis();
-        Sides::of([port; 3], Judged::Redis(redis))
+        Sides::of([port; 3], SystemUnderTest::Redis(redis))
     }
 
-    fn of(ports: [u16; 3], judged: Judged) -> Sides {
+    fn of(ports: [u16; 3], system: SystemUnderTest) -> Sides {
         let (redis_port, redis) = start_redis();
-        Sides { ports, redis_port, tally: BTreeMap::new(), _judged: judged, _redis: redis }
+        Sides { ports, redis_port, counts: BTreeMap::new(), _system: system, _redis: redis }
     }
 
-    /// The names of the generator's commands that both know.
-    pub fn known_to_both(&self) -> BTreeSet<String> {
-        let mut ours = Wire::dial(self.ports[0]);
-        let mut theirs = Wire::dial(self.redis_port);
-        let knows = |wire: &mut Wire, name: &str| {
-            let reply = wire.ask(&["COMMAND", "INFO", name]);
+    /// Returns the names of the generator's commands that both sides support.
+    pub fn common_commands(&self) -> BTreeSet<String> {
+        let mut ours = RawConnection::dial(self.ports[0]);
+        let mut theirs = RawConnection::dial(self.redis_port);
+        let knows = |wire: &mut RawConnection, name: &str| {
+            let reply = wire.request(&["COMMAND", "INFO", name]);
             let (value, _) = Value::parse(&reply).expect("a reply").expect("a whole one");
             matches!(value, Value::Array(rows) if rows.len() == 1 && rows[0] != Value::Nil)
         };
@@ -225,26 +226,29 @@ impl Sides {
         crate::generator::names().filter(both).collect()
     }
 
-    /// Asks both the same on new connections, from nothing: the first difference.
+    /// Flushes both sides, runs `steps` on new connections and returns the first mismatch.
     pub fn run(&mut self, steps: &[Step]) -> Result<(), Mismatch> {
         let (mut ours, mut theirs) = (Side::dial(self.ports), Side::dial([self.redis_port; 3]));
         let mut queues: Vec<Queue> = (0..CONNECTIONS).map(|_| Queue::default()).collect();
-        // The step whose replies were not read when the next one was sent.
+        // // The possibly blocked step whose replies are still unread.
         let mut waiting: Option<usize> = None;
         for (at, step) in steps.iter().enumerate() {
             let connection = step.connection;
             if let Some(waiting) = waiting.take_if(|at| steps[*at].connection == connection) {
                 self.read(steps, waiting, &mut ours, &mut theirs, &mut queues)?;
             }
-            // What a transaction takes cannot be given back before others of it see that.
-            if queues[connection].open && step.requests.iter().any(|request| is_chancy(request)) {
+            // // Skip random removals inside a transaction: later commands would see the sides
+            // diverge before the elements could be restored.
+            if queues[connection].open
+                && step.requests.iter().any(|request| is_random_removal(request))
+            {
                 continue;
             }
             ours.send(step);
             theirs.send(step);
-            if step.waits && waiting.is_none() {
-                ours.settle(connection);
-                theirs.settle(connection);
+            if step.may_block && waiting.is_none() {
+                ours.wait_for_reply_or_block(connection);
+                theirs.wait_for_reply_or_block(connection);
                 waiting = Some(at);
                 continue;
             }
@@ -260,7 +264,7 @@ impl Sides {
         }
     }
 
-    /// Reads the replies of a step.
+    /// Reads and compares the replies to step `at`.
     fn read(
         &mut self,
         steps: &[Step],
@@ -271,13 +275,14 @@ impl Sides {
     ) -> Result<(), Mismatch> {
         let step = &steps[at];
         let connection = step.connection;
-        if step.waits {
-            // What was sent after it has been answered. If Redis has nothing for it now, it never will.
-            theirs.observers[connection % 3].ask(&["PING"]);
-            if !theirs.wires[connection].has_reply() {
+        if step.may_block {
+            // // The following step has completed. If Redis has not replied by now, it never will,
+            // so unblock both sides.
+            theirs.observers[connection % 3].request(&["PING"]);
+            if !theirs.connections[connection].has_reply() {
                 for side in [&mut *ours, &mut *theirs] {
                     let id = side.ids[connection].clone();
-                    side.observers[connection % 3].ask(&[&b"CLIENT"[..], b"UNBLOCK", &id]);
+                    side.observers[connection % 3].request(&[&b"CLIENT"[..], b"UNBLOCK", &id]);
                 }
             }
         }
@@ -286,22 +291,25 @@ impl Sides {
         for (nth, request) in step.requests.iter().enumerate() {
             let our = ours.receive(connection, request);
             let their = theirs.receive(connection, request);
-            // All replies are awaited, or what is under way would meet the next run.
+            // // Read all replies even after a mismatch, so that no request is still in flight
+            // during the next run.
             if found.is_some() {
                 continue;
             }
             let name = String::from_utf8_lossy(&request[0]).to_ascii_lowercase();
-            let (asked, refused) = self.tally.entry(name).or_default();
+            let (asked, refused) = self.counts.entry(name).or_default();
             *asked += 1;
-            // That a group is there already is an answer.
+            // // `BUSYGROUP` (the group already exists) is a normal result and does not count as an
+            // error.
             *refused += usize::from(their.starts_with(b"-") && !their.starts_with(b"-BUSYGROUP"));
-            let queued = queue.follow(request, &our);
+            let queued = queue.record(request, &our);
             let compare = differences::of(request);
             let same = match queued {
                 Some(queued) => same_exec(&queued, &our, &their),
                 None if step.requests.len() > 1 || queue.open => same(compare, &our, &their),
                 None => {
-                    let wires = (&mut ours.wires[connection], &mut theirs.wires[connection]);
+                    let wires =
+                        (&mut ours.connections[connection], &mut theirs.connections[connection]);
                     same_alone(wires, request, compare, &our, &their)
                 }
             };
@@ -315,10 +323,10 @@ impl Sides {
     }
 }
 
-/// Compares the replies to a request that was sent alone. So both sides are as it left them, and can
-/// be asked for more.
+/// Compares the replies to a request that was sent alone. No later request has changed the state,
+/// so the comparison can send follow-up queries.
 fn same_alone(
-    (our_wire, their_wire): (&mut Wire, &mut Wire),
+    (our_wire, their_wire): (&mut RawConnection, &mut RawConnection),
     request: &[Vec<u8>],
     compare: Option<Compare>,
     ours: &[u8],
@@ -334,12 +342,12 @@ fn same_alone(
     }
     match compare {
         Compare::Fields(_) if ours != theirs => {
-            let encoding = their_wire.ask(&[&b"OBJECT"[..], b"ENCODING", &request[1]]);
+            let encoding = their_wire.request(&[&b"OBJECT"[..], b"ENCODING", &request[1]]);
             value(&encoding) != Value::Bulk(b"listpack".to_vec())
         }
         Compare::Unsorted if ours != theirs => {
             let some = request.iter().any(|word| word.eq_ignore_ascii_case(b"limit"));
-            value(&their_wire.ask(&[&b"TYPE"[..], &request[1]])) == Value::Simple("set".into())
+            value(&their_wire.request(&[&b"TYPE"[..], &request[1]])) == Value::Simple("set".into())
                 && (some || elements(&our, false) == elements(&their, false))
         }
         Compare::Sample => {
@@ -348,7 +356,7 @@ fn same_alone(
                 [b's', ..] => &[b"SMEMBERS", &request[1]],
                 _ => &[b"ZRANGE", &request[1], b"0", b"-1", b"WITHSCORES"],
             };
-            let whole = value(&their_wire.ask(words));
+            let whole = value(&their_wire.request(words));
             let with_values = request.len() > 3;
             let whole: BTreeSet<String> = match whole {
                 Value::Map(pairs) => {
@@ -359,8 +367,8 @@ fn same_alone(
                     pairs.iter().map(pair).collect()
                 }
                 Value::Set(members) => members.iter().map(|one| format!("{:?}", [one])).collect(),
-                whole if with_values => drawn(&whole, true).into_iter().collect(),
-                // Names only, of what has a value or score each.
+                whole if with_values => sampled_elements(&whole, true).into_iter().collect(),
+                // // Extract the field or member names and drop their values or scores.
                 Value::Array(all) if words[0] != b"SMEMBERS" => {
                     let name = |pair: &[Value]| match &pair[0] {
                         Value::Array(pair) => format!("{:?}", [&pair[0]]),
@@ -369,37 +377,37 @@ fn same_alone(
                     let each = if matches!(all.first(), Some(Value::Array(_))) { 1 } else { 2 };
                     all.chunks(each).map(name).collect()
                 }
-                whole => drawn(&whole, false).into_iter().collect(),
+                whole => sampled_elements(&whole, false).into_iter().collect(),
             };
-            let ours = drawn(&our, with_values);
+            let ours = sampled_elements(&our, with_values);
             let repeats = request.get(2).is_some_and(|count| count.starts_with(b"-"));
             ours.iter().all(|one| whole.contains(one)) && (repeats || distinct(&ours))
         }
-        Compare::Taken => {
+        Compare::RemovedSample => {
             let before = [(our_wire, our), (their_wire, their)].map(|(wire, taken)| {
-                let mut members = bytes_of(value(&wire.ask(&[&b"SMEMBERS"[..], &request[1]])));
+                let mut members = bytes_of(value(&wire.request(&[&b"SMEMBERS"[..], &request[1]])));
                 members.extend(bytes_of(taken));
                 members.sort();
-                // From nothing, so that both hold them in the same form.
-                wire.ask(&[&b"DEL"[..], &request[1]]);
+                // // Rebuild the set from scratch, so that both sides use the same encoding.
+                wire.request(&[&b"DEL"[..], &request[1]]);
                 if !members.is_empty() {
                     let words = [b"SADD".to_vec(), request[1].clone()];
-                    wire.ask(&words.into_iter().chain(members.clone()).collect::<Vec<_>>());
+                    wire.request(&words.into_iter().chain(members.clone()).collect::<Vec<_>>());
                 }
                 members
             });
             before[0] == before[1]
         }
-        Compare::Walk => {
+        Compare::Scan => {
             let [ours, theirs] = [(our_wire, our), (their_wire, their)]
-                .map(|(wire, first)| walk(wire, request, first));
+                .map(|(wire, first)| finish_scan(wire, request, first));
             ours == theirs
         }
         _ => true,
     }
 }
 
-/// The strings of a reply: itself, or its elements.
+/// Flattens a reply into its bulk strings.
 fn bytes_of(value: Value) -> Vec<Vec<u8>> {
     match value {
         Value::Bulk(bytes) => vec![bytes],
@@ -408,12 +416,14 @@ fn bytes_of(value: Value) -> Vec<Vec<u8>> {
     }
 }
 
-/// All that a walk comes to that begins with this request and reply. An element may come twice.
-fn walk(wire: &mut Wire, request: &[Vec<u8>], first: Value) -> BTreeSet<String> {
+/// Continues the scan that `request` started and returns all of its elements. The result is a set
+/// because a scan may return duplicates.
+fn finish_scan(wire: &mut RawConnection, request: &[Vec<u8>], first: Value) -> BTreeSet<String> {
     let at = if request[0].eq_ignore_ascii_case(b"scan") { 1 } else { 2 };
     let pairs = at == 2 && !request[0].eq_ignore_ascii_case(b"sscan");
     let (mut found, mut reply, mut request) = (BTreeSet::new(), first, request.to_vec());
-    // One that begins in the middle begins somewhere else on each side.
+    // // A non-zero cursor refers to a different position on each side, so the results are not
+    // comparable.
     if request[at] != b"0" {
         return found;
     }
@@ -425,11 +435,11 @@ fn walk(wire: &mut Wire, request: &[Vec<u8>], first: Value) -> BTreeSet<String> 
             return found;
         }
         request[at] = cursor.clone();
-        reply = value(&wire.ask(&request));
+        reply = value(&wire.request(&request));
     }
 }
 
-/// The requests that a connection has queued since its MULTI, told by the replies.
+/// The requests that a connection has queued since `MULTI`, inferred from the replies.
 #[derive(Default)]
 struct Queue {
     requests: Vec<Vec<Vec<u8>>>,
@@ -437,8 +447,8 @@ struct Queue {
 }
 
 impl Queue {
-    /// Takes note of a request; returns what was queued if it was an EXEC.
-    fn follow(&mut self, request: &[Vec<u8>], reply: &[u8]) -> Option<Vec<Vec<Vec<u8>>>> {
+    /// Records a request and its reply. Returns the queued requests if the request was `EXEC`.
+    fn record(&mut self, request: &[Vec<u8>], reply: &[u8]) -> Option<Vec<Vec<Vec<u8>>>> {
         let is = |name: &str| request[0].eq_ignore_ascii_case(name.as_bytes());
         if reply == b"+QUEUED\r\n" {
             self.requests.push(request.to_vec());

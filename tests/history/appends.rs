@@ -1,41 +1,44 @@
-//! Lists that grow by APPEND on all nodes, read together by MGET, and appended to and read in
-//! transactions and scripts: judged by the search for cycles.
+//! The list-append workload, verified by cycle detection. Clients on all nodes extend
+//! comma-separated lists with `APPEND`, read several lists with `MGET`, and mix appends and reads
+//! in transactions and scripts.
 
-use crate::cycles::{List, Step, Txn, judge};
-use crate::dice::Dice;
-use crate::harness::{Client, Cluster, PATIENCE, Protocol, StopAtEnd, eventually};
-use crate::recorder::{Outcome, has, outcome};
+use crate::cycles::{List, Step, Txn, check_history};
+use crate::harness::{Client, Cluster, Protocol, StopOnDrop, TIMEOUT, eventually};
+use crate::recorder::{Outcome, outcome, supports_command};
+use crate::rng::SeededRng;
 use redis::Value;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Does steps, each a list and a value to append, or nothing for a read. A list that is not declared has its
-/// name among the arguments.
+/// A Lua script that runs a transaction's steps. Each step is two arguments: a list, and a value to
+/// append or an empty string for a read. A declared list is passed as an index into `KEYS`, and an
+/// undeclared list by name.
 const SCRIPT: &str = "local told = {} for at = 1, #ARGV, 2 do \
     local list = KEYS[tonumber(ARGV[at]) or 0] or ARGV[at] \
     if ARGV[at + 1] == '' then table.insert(told, redis.call('get', list)) \
     else table.insert(told, redis.call('append', list, ARGV[at + 1])) end end return told";
 
-/// What the clients of one history share.
-pub struct Book<'a> {
+/// State shared by the clients that record one history.
+pub struct AppendWorkload<'a> {
     names: &'a [String],
     clock: AtomicU64,
     values: AtomicU64,
     answered: AtomicU64,
     stop: AtomicBool,
-    /// MULTI and EXEC are there.
+    /// Whether the cluster supports `MULTI` and `EXEC`.
     exec: bool,
-    /// Most transactions are scripts.
+    /// Whether most transactions run as scripts.
     scripts: AtomicBool,
 }
 
-impl Book<'_> {
+impl AppendWorkload<'_> {
     fn now(&self) -> u64 {
         self.clock.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// Asks for one transaction and writes it down unless it was refused.
-    fn ask(
+    /// Runs one transaction and returns its history record, or `None` if it certainly did not
+    /// execute.
+    fn run_txn(
         &self,
         client: &mut Client,
         mut steps: Vec<Step>,
@@ -46,9 +49,9 @@ impl Book<'_> {
             && steps.iter().any(|step| matches!(step, Step::Append(..)));
         if multi {
             let lines = std::iter::once(vec!["MULTI".to_owned()])
-                .chain(steps.iter().map(|step| self.words(std::slice::from_ref(step))));
+                .chain(steps.iter().map(|step| self.command(std::slice::from_ref(step))));
             for words in lines {
-                match outcome(&words.join(" "), client.ask(&words)) {
+                match outcome(&words.join(" "), client.query(&words)) {
                     Outcome::Answered(_) => {}
                     Outcome::Refused | Outcome::Unknown => return None,
                 }
@@ -57,10 +60,10 @@ impl Book<'_> {
         let words = if multi {
             vec!["EXEC".to_owned()]
         } else {
-            script.unwrap_or_else(|| self.words(&steps))
+            script.unwrap_or_else(|| self.command(&steps))
         };
         let called = self.now();
-        let reply = client.ask(&words);
+        let reply = client.query(&words);
         let returned = self.now();
         match outcome(&words.join(" "), reply) {
             Outcome::Refused => None,
@@ -84,8 +87,8 @@ impl Book<'_> {
         }
     }
 
-    /// The command of one step, or MGET of several reads.
-    fn words(&self, steps: &[Step]) -> Vec<String> {
+    /// Returns the command for a single step, or an `MGET` for several reads.
+    fn command(&self, steps: &[Step]) -> Vec<String> {
         match steps {
             [Step::Append(list, value)] => {
                 vec!["APPEND".into(), self.names[*list].clone(), format!("{value},")]
@@ -100,41 +103,41 @@ impl Book<'_> {
         }
     }
 
-    /// From now on most transactions are scripts.
+    /// Makes clients run most subsequent transactions as scripts.
     pub fn use_scripts(&self) {
         self.scripts.store(true, Ordering::Relaxed);
     }
 
-    /// The steps as a script, which declares some of its lists.
-    fn script(&self, steps: &[Step], dice: &mut Dice) -> Vec<String> {
+    /// Builds a script request for `steps` that declares a random subset of its lists.
+    fn script(&self, steps: &[Step], rng: &mut SeededRng) -> Vec<String> {
         let (mut keys, mut args) = (Vec::new(), Vec::new());
         for step in steps {
             let (list, value) = match step {
                 Step::Append(list, value) => (&self.names[*list], format!("{value},")),
                 Step::Read(list, _) => (&self.names[*list], String::new()),
             };
-            let is_declared = !dice.one_in(3);
+            let is_declared = !rng.one_in(3);
             keys.extend(is_declared.then(|| list.clone()));
             args.extend([if is_declared { keys.len().to_string() } else { list.clone() }, value]);
         }
         let reads = steps.iter().all(|step| matches!(step, Step::Read(..)));
-        let name = if reads && dice.one_in(2) { "EVAL_RO" } else { "EVAL" };
+        let name = if reads && rng.one_in(2) { "EVAL_RO" } else { "EVAL" };
         [vec![name.to_owned(), SCRIPT.to_owned(), keys.len().to_string()], keys, args].concat()
     }
 
-    /// What the dice say next.
-    fn steps(&self, dice: &mut Dice) -> Vec<Step> {
+    /// Generates the steps of a random transaction.
+    fn steps(&self, rng: &mut SeededRng) -> Vec<Step> {
         let lists: Vec<List> = (0..self.names.len()).collect();
         let append = |list| Step::Append(list, self.values.fetch_add(1, Ordering::Relaxed));
         let read = |list| Step::Read(list, Vec::new());
-        let count = 2 + dice.below(lists.len() - 1);
-        let some = dice.some(&lists, count);
-        match dice.below(8) {
+        let count = 2 + rng.below(lists.len() - 1);
+        let some = rng.sample(&lists, count);
+        match rng.below(8) {
             0..3 => vec![append(some[0])],
             3 => vec![read(some[0])],
             4..6 if self.exec => {
                 let steps = some.into_iter();
-                steps.map(|list| if dice.one_in(2) { append(list) } else { read(list) }).collect()
+                steps.map(|list| if rng.one_in(2) { append(list) } else { read(list) }).collect()
             }
             6 if self.exec => {
                 let list = some[0];
@@ -144,33 +147,34 @@ impl Book<'_> {
         }
     }
 
-    fn client(&self, port: u16, mut dice: Dice, rest: u64) -> Vec<Txn> {
+    fn client(&self, port: u16, mut rng: SeededRng, rest: u64) -> Vec<Txn> {
         let mut txns = Vec::new();
         let mut connection: Option<Client> = None;
         while !self.stop.load(Ordering::Relaxed) {
-            std::thread::sleep(Duration::from_micros(dice.below(rest as usize + 1) as u64));
+            std::thread::sleep(Duration::from_micros(rng.below(rest as usize + 1) as u64));
             if connection.is_none() {
                 connection = Client::connect(port, Protocol::Resp2).ok();
             }
             let Some(client) = &mut connection else { continue };
-            let steps = self.steps(&mut dice);
-            let is_script = self.scripts.load(Ordering::Relaxed) && !dice.one_in(4);
-            let script = is_script.then(|| self.script(&steps, &mut dice));
-            let asked = self.ask(client, steps, script);
-            // After anything but an answer the connection may be gone or half in a transaction.
-            if asked.as_ref().is_none_or(|txn| txn.returned.is_none()) {
+            let steps = self.steps(&mut rng);
+            let is_script = self.scripts.load(Ordering::Relaxed) && !rng.one_in(4);
+            let script = is_script.then(|| self.script(&steps, &mut rng));
+            let recorded = self.run_txn(client, steps, script);
+            // // Reconnect after a failure, because the connection may be broken or still inside
+            // `MULTI`.
+            if recorded.as_ref().is_none_or(|txn| txn.returned.is_none()) {
                 connection = None;
             }
-            txns.extend(asked);
+            txns.extend(recorded);
         }
         txns
     }
 
-    /// Waits until so many more transactions were answered.
+    /// Waits until `calls` more transactions have succeeded.
     #[track_caller]
-    pub fn more(&self, calls: u64) {
+    pub fn wait_for_replies(&self, calls: u64) {
         let before = self.answered.load(Ordering::Relaxed);
-        eventually(&format!("{calls} more transactions are answered"), PATIENCE, || {
+        eventually(&format!("{calls} more transactions are answered"), TIMEOUT, || {
             (self.answered.load(Ordering::Relaxed) >= before + calls).then_some(())
         });
     }
@@ -189,97 +193,99 @@ fn elements(value: &Value) -> Vec<u64> {
     }
 }
 
-/// Six clients over some lists and a fault beside them; the history ends with a read of all.
-pub fn judged(
+/// Runs six clients on the given lists while `fault` runs, then reads all lists and checks the
+/// history.
+pub fn run_and_check(
     cluster: &mut Cluster,
     names: &[String],
-    fault: impl FnOnce(&mut Cluster, &Book<'_>),
+    fault: impl FnOnce(&mut Cluster, &AppendWorkload<'_>),
 ) {
-    let book = Book {
+    let workload = AppendWorkload {
         names,
         clock: AtomicU64::new(1),
         values: AtomicU64::new(1),
         answered: AtomicU64::new(0),
         stop: AtomicBool::new(false),
-        exec: has(cluster, "exec"),
+        exec: supports_command(cluster, "exec"),
         scripts: AtomicBool::new(false),
     };
     let mut history = std::thread::scope(|scope| {
-        let at_end = StopAtEnd(&book.stop);
+        let at_end = StopOnDrop(&workload.stop);
         let clients: Vec<_> = (0..6u16)
             .map(|n| {
-                let (book, port) = (&book, cluster.ports(n % 3 + 1).client);
-                scope.spawn(move || book.client(port, Dice::new(n.into()), 1_000))
+                let (workload, port) = (&workload, cluster.ports(n % 3 + 1).client);
+                scope.spawn(move || workload.client(port, SeededRng::new(n.into()), 1_000))
             })
             .collect();
-        fault(cluster, &book);
+        fault(cluster, &workload);
         drop(at_end);
         let txns = clients.into_iter().flat_map(|client| client.join().expect("a client"));
         txns.collect::<Vec<Txn>>()
     });
     let mut client = cluster.connect(1);
-    let last = eventually("all lists are read", PATIENCE, || {
+    let last = eventually("all lists are read", TIMEOUT, || {
         let steps = (0..names.len()).map(|list| Step::Read(list, Vec::new())).collect();
-        book.ask(&mut client, steps, None).filter(|txn| txn.returned.is_some())
+        workload.run_txn(&mut client, steps, None).filter(|txn| txn.returned.is_some())
     });
     history.push(last);
     let unknown = history.iter().filter(|txn| txn.returned.is_none()).count();
-    match judge(&history) {
+    match check_history(&history) {
         Ok(edges) => println!("{} transactions, {unknown} unknown, {edges} edges", history.len()),
         Err(why) => panic!("{} transactions, {unknown} unknown: {why}", history.len()),
     }
 }
 
 #[test]
-fn growing_lists_show_no_cycle() {
+fn list_appends_have_no_cycle() {
     let mut cluster = Cluster::start();
     let names = cluster.keys_everywhere("list", 2);
-    judged(&mut cluster, &names, |_, book| book.more(1_500));
+    run_and_check(&mut cluster, &names, |_, workload| workload.wait_for_replies(1_500));
 }
 
-/// Most of these run in place, ahead of the log.
+/// Most of these scripts run directly on the partition leader, before their writes are committed to
+/// the log.
 #[test]
-fn scripts_on_one_partition_show_no_cycle() {
+fn single_partition_scripts_have_no_cycle() {
     let names = ["{one}a", "{one}b", "{one}c"].map(String::from);
-    judged(&mut Cluster::start(), &names, |_, book| {
-        book.use_scripts();
-        book.more(2_500);
+    run_and_check(&mut Cluster::start(), &names, |_, workload| {
+        workload.use_scripts();
+        workload.wait_for_replies(2_500);
     });
 }
 
 #[test]
-fn growing_lists_show_no_cycle_while_nodes_pause() {
+fn list_appends_have_no_cycle_while_nodes_pause() {
     let mut cluster = Cluster::start();
     let names = cluster.keys_everywhere("list", 2);
-    judged(&mut cluster, &names, |cluster, book| {
-        let mut dice = Dice::new(3);
+    run_and_check(&mut cluster, &names, |cluster, workload| {
+        let mut rng = SeededRng::new(3);
         for _ in 0..10 {
-            book.more(100);
-            let node = 1 + dice.below(3) as u16;
+            workload.wait_for_replies(100);
+            let node = 1 + rng.below(3) as u16;
             cluster.pause(node);
-            std::thread::sleep(Duration::from_millis(20 + dice.below(300) as u64));
+            std::thread::sleep(Duration::from_millis(20 + rng.below(300) as u64));
             cluster.resume(node);
         }
-        // Long enough that the others give it up.
+        // // Pause long enough for the other nodes to declare this node down.
         cluster.pause(2);
         std::thread::sleep(Duration::from_millis(3_600));
         cluster.resume(2);
-        book.more(100);
+        workload.wait_for_replies(100);
     });
 }
 
 #[test]
-fn the_lists_of_survivors_show_no_cycle() {
+fn lists_on_surviving_nodes_have_no_cycle() {
     let mut cluster = Cluster::start_in_memory();
     let names = [cluster.keys_on(1, "list", 3), cluster.keys_on(2, "list", 3)].concat();
-    judged(&mut cluster, &names, |cluster, book| {
+    run_and_check(&mut cluster, &names, |cluster, workload| {
         for _ in 0..3 {
-            book.more(200);
+            workload.wait_for_replies(200);
             cluster.kill(3);
-            book.more(200);
+            workload.wait_for_replies(200);
             cluster.spawn(3);
             cluster.wait_ready(3);
         }
-        book.more(100);
+        workload.wait_for_replies(100);
     });
 }

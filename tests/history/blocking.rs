@@ -6,12 +6,12 @@
 
 use crate::checker::assert_linearizable;
 use crate::collections::texts;
-use crate::dice::Dice;
-use crate::harness::{Cluster, PATIENCE, eventually};
+use crate::harness::{Cluster, TIMEOUT, eventually};
 use crate::model::{Key, Ret};
 use crate::nemesis::Nemesis;
-use crate::recorder::{Habits, Recording};
-use crate::registers::{record, unknown};
+use crate::recorder::{Recording, WorkloadOptions};
+use crate::registers::{count_unknown, record};
+use crate::rng::SeededRng;
 use redis::Value;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -40,7 +40,7 @@ pub struct QueueOp {
 
 impl QueueOp {
     /// Returns a random command. There are fewer pushes than pops, so keys are often empty.
-    pub fn random(kind: Kind, recording: &Recording, dice: &mut Dice) -> QueueOp {
+    pub fn random(kind: Kind, recording: &Recording, rng: &mut SeededRng) -> QueueOp {
         let (push, others): (_, &[_]) = match kind {
             Kind::List => (
                 "RPUSH",
@@ -50,18 +50,19 @@ impl QueueOp {
             Kind::Stream => ("XADD", &["XREAD", "XTRIM"]),
             Kind::Group => ("XADD", &["XREADGROUP"]),
         };
-        let command = if dice.below(5) < 2 { push } else { *dice.pick(others) };
+        let command = if rng.below(5) < 2 { push } else { *rng.pick(others) };
         let count = match command {
             "BLMOVE" | "BRPOPLPUSH" => 2,
-            _ if command.starts_with('B') || command.starts_with("XREAD") => 1 + dice.below(3),
+            _ if command.starts_with('B') || command.starts_with("XREAD") => 1 + rng.below(3),
             _ => 1,
         };
-        let keys = dice.some(&recording.keys(), count);
-        QueueOp { command, keys, value: recording.value(), timeout_ms: *dice.pick(&[1, 1, 5, 30]) }
+        let keys = rng.sample(&recording.keys(), count);
+        QueueOp { command, keys, value: recording.value(), timeout_ms: *rng.pick(&[1, 1, 5, 30]) }
     }
 
-    /// Returns the words to send. Elements start with `=`, unlike keys, scores and ids.
-    pub fn words(&self, names: &[String]) -> Vec<String> {
+    /// Returns the command's arguments. Elements start with `=` to distinguish them from keys,
+    /// scores and IDs.
+    pub fn arguments(&self, names: &[String]) -> Vec<String> {
         let QueueOp { command, value, timeout_ms: ms, .. } = *self;
         let keys: Vec<&str> = self.keys.iter().map(|key| names[*key].as_str()).collect();
         let (count, keys, seconds) = (keys.len(), keys.join(" "), f64::from(ms) / 1_000.0);
@@ -150,8 +151,8 @@ fn recording(cluster: &Cluster, kind: Kind, name: &str, is_spread: bool) -> Reco
         false => (0..3).map(|number| format!("{{{name}}}{number}")).collect(),
     };
     for key in keys.iter().filter(|_| kind == Kind::Group) {
-        eventually("the group exists", PATIENCE, || {
-            let reply = cluster.connect(1).say(&format!("XGROUP CREATE {key} g 0 MKSTREAM"));
+        eventually("the group exists", TIMEOUT, || {
+            let reply = cluster.connect(1).call(&format!("XGROUP CREATE {key} g 0 MKSTREAM"));
             (reply == "OK" || reply.starts_with("-BUSYGROUP")).then_some(())
         });
     }
@@ -165,10 +166,11 @@ fn blocking_commands_are_linearizable() {
         for is_spread in [true, false] {
             let name = format!("{kind:?}:{is_spread}");
             let recording = recording(&cluster, kind, &name, is_spread);
-            let habits = Habits { queues: Some(kind), calls: 80, ..Habits::of(&cluster) };
+            let options =
+                WorkloadOptions { queues: Some(kind), calls: 80, ..WorkloadOptions::of(&cluster) };
             let history =
-                record(&mut cluster, &recording, &[1, 2, 3, 1, 2, 3], seed, habits, |_| {});
-            assert_eq!(unknown(&history), 0, "nothing failed");
+                record(&mut cluster, &recording, &[1, 2, 3, 1, 2, 3], seed, options, |_| {});
+            assert_eq!(count_unknown(&history), 0, "nothing failed");
             assert_linearizable(&name, &history);
         }
     }
@@ -177,24 +179,28 @@ fn blocking_commands_are_linearizable() {
 #[test]
 fn blocking_commands_are_linearizable_under_faults() {
     let mut cluster = Cluster::start_networked();
-    let habits = Habits { calls: usize::MAX, rest: 10_000, ..Habits::of(&cluster) };
+    let options = WorkloadOptions {
+        calls: usize::MAX,
+        max_pause_us: 10_000,
+        ..WorkloadOptions::of(&cluster)
+    };
     let mut nemesis = Nemesis::new(12);
     for (round, kind) in (0..).zip(KINDS.into_iter().cycle()) {
-        if !nemesis.goes_on() {
+        if !nemesis.has_time_left() {
             break;
         }
         let name = format!("{kind:?}:{round}");
         let recording = recording(&cluster, kind, &name, true);
-        let habits = Habits { queues: Some(kind), ..habits };
+        let options = WorkloadOptions { queues: Some(kind), ..options };
         let history =
-            record(&mut cluster, &recording, &[1, 2, 3, 1, 2, 3], round, habits, |cluster| {
-                recording.more(30);
-                nemesis.strike(cluster);
-                nemesis.rest_in_peace(cluster);
-                recording.more(30);
+            record(&mut cluster, &recording, &[1, 2, 3, 1, 2, 3], round, options, |cluster| {
+                recording.wait_for_replies(30);
+                nemesis.inject_faults(cluster);
+                nemesis.heal(cluster);
+                recording.wait_for_replies(30);
                 recording.stop();
             });
-        println!("{name}: {} calls, {} unknown", history.len(), unknown(&history));
+        println!("{name}: {} calls, {} unknown", history.len(), count_unknown(&history));
         assert_linearizable(&name, &history);
     }
 }

@@ -1,70 +1,80 @@
-//! Is a history linearizable?
+//! A linearizability checker.
 //!
-//! Wing and Gong's search (*Testing and Verifying Concurrent Objects*, 1993) with Lowe's memory
-//! (*Testing for Linearizability*, 2017): calls and returns lie in one list; a call that no return
-//! precedes may be taken next if the model then answers as the client was answered; a return that
-//! comes up means the choices so far were wrong. A configuration - which operations are taken, and
-//! the state they led to - is searched once. Without that memory the search is exponential in what
-//! overlaps, as it is in the published tester that ours is compared with here.
+//! It uses Wing and Gong's search (*Testing and Verifying Concurrent Objects*, 1993) with Lowe's
+//! memoisation (*Testing for Linearizability*, 2017). Calls and returns form one list in time
+//! order. A call that precedes every remaining return can be linearized next if the model gives the
+//! reply that the client received. Reaching a return means that an earlier choice was wrong, so the
+//! search backtracks.
 //!
-//! An operation whose outcome is unknown has a call and no return: it may be taken at any time
-//! from its call on, or never. It is taken only where no answered one fits, and only if nothing
-//! taken since the last answered one would then have been in vain. Keys that no operation ties
-//! together are judged apart (linearizability is local), which keeps the configurations few.
+//! A configuration is a set of linearized operations and the resulting state. Each configuration is
+//! searched once. Without memoisation the search is exponential in the number of overlapping
+//! operations, as it is in Stateright's tester, against which this checker is tested.
+//!
+//! An operation with an unknown outcome has a call but no return. It may take effect at any time
+//! after its call, or never. The search tries such an operation only when no completed operation
+//! fits, and only if it makes no operation linearized since the last completed one redundant.
+//!
+//! Linearizability is a local property, so groups of keys that no operation connects are checked
+//! separately. This keeps the number of configurations small.
 
-use crate::dice::Dice;
 use crate::model::{Key, Op, Ret, Store};
+use crate::rng::SeededRng;
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester, SequentialSpec};
 use std::collections::{BTreeMap, HashMap};
 
-/// How many configurations are searched before a history counts as too hard.
+/// The maximum number of configurations to search before giving up.
 const CONFIGURATIONS_MAX: usize = 4_000_000;
 
-/// One operation as its client saw it.
+/// One operation, as observed by its client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
-    /// Who asked. After an unknown outcome a client goes on under another number.
+    /// The client's ID. After an unknown outcome, a client continues under a new ID.
     pub client: u64,
     pub op: Op,
-    /// Moments in the order of all calls and returns; no two are the same.
+    /// The logical time of the call. Every call and return has a distinct time.
     pub called: u64,
-    /// When it was answered and how, unless that is unknown.
+    /// The logical time of the return and the reply, or `None` if the outcome is unknown.
     pub returned: Option<(u64, Ret)>,
 }
 
-/// What a search found.
+/// The result of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// An order in which it can have happened, as indices of the calls.
+pub enum CheckResult {
+    /// The history is linearizable. Holds a valid order, as indices of the calls.
     Linearizable(Vec<usize>),
-    /// There is none; the longest attempt took these.
-    Impossible(Vec<usize>),
-    /// The search was given up.
+    /// No valid order exists. Holds the longest partial order found.
+    NotLinearizable(Vec<usize>),
+    /// The search exceeded the configuration limit.
     TooHard,
 }
 
-/// Judges a history part by part, each part a set of keys that operations tie together.
+/// Checks that a history is linearizable. Each group of keys connected by operations is checked
+/// separately.
 ///
 /// # Panics
-/// When a part is not linearizable, with what can be shown of it.
+///
+/// Panics if a group is too hard to check, or if it is not linearizable. In the latter case the
+/// message lists the operations around the failure.
 #[track_caller]
 pub fn assert_linearizable(what: &str, history: &[Call]) {
-    for part in independent(history) {
+    for part in split_by_keys(history) {
         match check(&part) {
-            Verdict::Linearizable(_) => {}
-            Verdict::Impossible(longest) => panic!(
+            CheckResult::Linearizable(_) => {}
+            CheckResult::NotLinearizable(longest) => panic!(
                 "{what}: not linearizable; {} of {} operations fit, those that do not:\n{}",
                 longest.len(),
                 part.len(),
-                stuck(&part, &longest)
+                format_failure(&part, &longest)
             ),
-            Verdict::TooHard => panic!("{what}: {} operations are too hard to judge", part.len()),
+            CheckResult::TooHard => {
+                panic!("{what}: {} operations are too hard to judge", part.len())
+            }
         }
     }
 }
 
-/// What surrounds the place where the longest attempt ended.
-fn stuck(part: &[Call], longest: &[usize]) -> String {
+/// Formats the operations around the point where the longest partial order ended.
+fn format_failure(part: &[Call], longest: &[usize]) -> String {
     const SHOWN: usize = 24;
     let mut rest: Vec<&Call> = part.iter().collect();
     let mut taken: Vec<usize> = longest.to_vec();
@@ -79,8 +89,8 @@ fn stuck(part: &[Call], longest: &[usize]) -> String {
     before.chain(after).collect::<Vec<_>>().join("\n")
 }
 
-/// The parts of a history that share no key.
-pub fn independent(history: &[Call]) -> Vec<Vec<Call>> {
+/// Splits a history into parts that share no keys.
+pub fn split_by_keys(history: &[Call]) -> Vec<Vec<Call>> {
     let mut group: BTreeMap<Key, Key> = BTreeMap::new();
     fn root(group: &BTreeMap<Key, Key>, mut key: Key) -> Key {
         while let Some(up) = group.get(&key).copied().filter(|up| *up != key) {
@@ -105,10 +115,11 @@ pub fn independent(history: &[Call]) -> Vec<Vec<Call>> {
     parts.into_values().collect()
 }
 
-/// Searches for an order of the whole history.
-pub fn check(history: &[Call]) -> Verdict {
+/// Searches for a linearization of the whole history.
+pub fn check(history: &[Call]) -> CheckResult {
     let mut search = Search::new(history);
-    // What was answered and is taken, and the state; with each, the unknown ones that led there.
+    // // Maps a set of linearized completed calls and a state to the sets of unknown-outcome calls
+    // with which the search reached them.
     let mut seen: HashMap<(Vec<u64>, Store), Vec<Vec<u64>>> = HashMap::new();
     let mut searched = 0;
     let mut answered = vec![0u64; history.len().div_ceil(64)];
@@ -117,37 +128,41 @@ pub fn check(history: &[Call]) -> Verdict {
     }
     let mut taken = vec![0u64; history.len().div_ceil(64)];
     let mut state = Store::default();
-    // What was taken, and the state before it was.
+    // // The linearized calls, each with the preceding state.
     let mut path: Vec<(usize, Store)> = Vec::new();
     let mut longest: Vec<usize> = Vec::new();
     let mut at = search.first();
-    // Whether calls of unknown outcome are tried now, or answered ones.
-    let mut unsure = false;
+    // // Whether this pass tries calls with an unknown outcome rather than completed calls.
+    let mut trying_unknown = false;
     loop {
-        if search.owed == 0 {
-            return Verdict::Linearizable(path.into_iter().map(|(index, _)| index).collect());
+        if search.remaining == 0 {
+            return CheckResult::Linearizable(path.into_iter().map(|(index, _)| index).collect());
         }
         let call = match at {
-            Some(Event::Call(index)) if history[index].returned.is_none() == unsure => index,
+            Some(Event::Call(index)) if history[index].returned.is_none() == trying_unknown => {
+                index
+            }
             Some(Event::Call(index)) => {
                 at = search.after(Event::Call(index));
                 continue;
             }
-            Some(Event::Return(_)) | None if !unsure => {
-                unsure = true;
+            Some(Event::Return(_)) | None if !trying_unknown => {
+                trying_unknown = true;
                 at = search.first();
                 continue;
             }
-            // None of either kind helped: go back.
+            // // No call of either kind fits, so backtrack.
             Some(Event::Return(_)) | None => {
                 if path.len() > longest.len() {
                     longest = path.iter().map(|(index, _)| *index).collect();
                 }
-                let Some((index, before)) = path.pop() else { return Verdict::Impossible(longest) };
+                let Some((index, before)) = path.pop() else {
+                    return CheckResult::NotLinearizable(longest);
+                };
                 state = before;
                 taken[index / 64] &= !(1 << (index % 64));
                 search.put_back(index);
-                unsure = history[index].returned.is_none();
+                trying_unknown = history[index].returned.is_none();
                 at = search.after(Event::Call(index));
                 continue;
             }
@@ -157,14 +172,14 @@ pub fn check(history: &[Call]) -> Verdict {
             Some((_, ret)) => next.is_valid_step(&history[call].op, ret),
             None => {
                 next.invoke(&history[call].op);
-                // Of equals the first is taken first.
+                // // Linearize identical unknown-outcome calls in call order only.
                 let equal = |other: usize| {
                     history[other].called < history[call].called
                         && history[other].returned.is_none()
                         && history[other].op == history[call].op
                         && taken[other / 64] & 1 << (other % 64) == 0
                 };
-                !(0..history.len()).any(equal) && !in_vain(history, &path, &state, call, &next)
+                !(0..history.len()).any(equal) && !is_redundant(history, &path, &state, call, &next)
             }
         };
         if fits {
@@ -172,18 +187,19 @@ pub fn check(history: &[Call]) -> Verdict {
             let sure = taken.iter().zip(&answered).map(|(taken, mask)| taken & mask).collect();
             let unknown: Vec<u64> =
                 taken.iter().zip(&answered).map(|(taken, mask)| taken & !mask).collect();
-            // With fewer of them taken, all is possible that is with these.
+            // // Skip this configuration if it was reached with a subset of these unknown-outcome
+            // calls, because that search covered every continuation.
             let before = seen.entry((sure, next.clone())).or_default();
             if !before.iter().any(|fewer| fewer.iter().zip(&unknown).all(|(a, b)| a & !b == 0)) {
                 before.push(unknown);
                 searched += 1;
                 if searched > CONFIGURATIONS_MAX {
-                    return Verdict::TooHard;
+                    return CheckResult::TooHard;
                 }
                 path.push((call, std::mem::replace(&mut state, next)));
                 search.take(call);
                 at = search.first();
-                unsure = false;
+                trying_unknown = false;
                 continue;
             }
             taken[call / 64] &= !(1 << (call % 64));
@@ -192,9 +208,10 @@ pub fn check(history: &[Call]) -> Verdict {
     }
 }
 
-/// Whether the state is the same without this call of unknown outcome, or without one of those taken
-/// since the last answered one. What follows is then found with fewer of them as well.
-fn in_vain(
+/// Returns whether the state `next` is also reached without the unknown-outcome `call`, or without
+/// one of the calls linearized since the last completed call. If so, the search finds every
+/// continuation on a path with fewer calls.
+fn is_redundant(
     history: &[Call],
     path: &[(usize, Store)],
     state: &Store,
@@ -220,16 +237,16 @@ enum Event {
     Return(usize),
 }
 
-/// The list of calls and returns by time. What is taken out is put back last first, so links that
-/// were left in the nodes taken out still hold then.
+/// A doubly linked list of calls and returns in time order. Nodes are reinserted in reverse order
+/// of removal, so the links in a removed node are valid again when it is reinserted.
 struct Search {
-    /// Two nodes a call: its call at `2 * index`, its return after it. One more at the end, the
-    /// head, ties the ends together.
+    /// The successor of each node. An operation's call is node `2 * index` and its return is the
+    /// following node. The last node is a sentinel head that closes the ring.
     next: Vec<usize>,
     previous: Vec<usize>,
     returns: Vec<bool>,
-    /// Answered operations that are not taken yet.
-    owed: usize,
+    /// The number of completed operations that are not yet linearized.
+    remaining: usize,
 }
 
 impl Search {
@@ -248,7 +265,7 @@ impl Search {
             next: vec![head; head + 1],
             previous: vec![head; head + 1],
             returns: history.iter().map(|call| call.returned.is_some()).collect(),
-            owed: history.iter().filter(|call| call.returned.is_some()).count(),
+            remaining: history.iter().filter(|call| call.returned.is_some()).count(),
         };
         let mut last = head;
         for (_, node) in events {
@@ -289,14 +306,14 @@ impl Search {
         self.unlink(2 * index);
         if self.returns[index] {
             self.unlink(2 * index + 1);
-            self.owed -= 1;
+            self.remaining -= 1;
         }
     }
 
     fn put_back(&mut self, index: usize) {
         if self.returns[index] {
             self.link(2 * index + 1);
-            self.owed += 1;
+            self.remaining += 1;
         }
         self.link(2 * index);
     }
@@ -314,9 +331,9 @@ impl Search {
     }
 }
 
-/// What the published tester says of the same history. It remembers nothing of its search, so the
-/// history must be short.
-pub fn published_says(history: &[Call]) -> bool {
+/// Returns whether Stateright's tester finds the history linearizable. That tester has no
+/// memoisation, so the history must be short.
+pub fn stateright_accepts(history: &[Call]) -> bool {
     let mut events: Vec<(u64, &Call, Option<&Ret>)> = Vec::new();
     for call in history {
         events.push((call.called, call, None));
@@ -327,66 +344,72 @@ pub fn published_says(history: &[Call]) -> bool {
     events.sort_by_key(|(time, ..)| *time);
     let mut tester = LinearizabilityTester::new(Store::default());
     for (_, call, ret) in events {
-        let told = match ret {
+        let recorded = match ret {
             None => tester.on_invoke(call.client, call.op.clone()),
             Some(ret) => tester.on_return(call.client, ret.clone()),
         };
-        told.expect("a client has one operation at a time");
+        recorded.expect("a client has one operation at a time");
     }
     tester.is_consistent()
 }
 
-/// A short history that really happened, in one of the ways in which such things happen: each
-/// operation takes effect at one moment between its call and its return. Some get no answer, and
-/// of those some take no effect.
-fn happened(dice: &mut Dice) -> Vec<Call> {
-    let clients = 2 + dice.below(3) as u64;
-    let operations = 4 + dice.below(5);
-    happened_to(dice, clients, operations, 12)
+/// Generates a short linearizable history by simulation: each operation takes effect at one instant
+/// between its call and its return. Some operations get no reply, and some of these never take
+/// effect.
+fn short_history(rng: &mut SeededRng) -> Vec<Call> {
+    let clients = 2 + rng.below(3) as u64;
+    let operations = 4 + rng.below(5);
+    simulate_history(rng, clients, operations, 12)
 }
 
-/// The same with so many clients and operations, where one answer in so many is lost, and as many
-/// operations.
-fn happened_to(dice: &mut Dice, clients: u64, operations: usize, lost: usize) -> Vec<Call> {
+/// Generates a linearizable history of the given size. One in `lost` requests is dropped, as is one
+/// in `lost` replies.
+fn simulate_history(
+    rng: &mut SeededRng,
+    clients: u64,
+    operations: usize,
+    lost: usize,
+) -> Vec<Call> {
     const KEYS: [Key; 3] = [0, 1, 2];
     let mut store = Store::default();
     let mut history: Vec<Call> = Vec::new();
-    // Per client: the call under way and its reply once it took effect.
+    // // Each client's pending call, with its reply once the call has taken effect.
     let mut open: BTreeMap<u64, (usize, Option<Ret>)> = BTreeMap::new();
     let mut names: Vec<u64> = (0..clients).collect();
     let mut time = 0;
     while history.len() < operations || !open.is_empty() {
         time += 1;
-        let at = dice.below(names.len());
+        let at = rng.below(names.len());
         let client = names[at];
         match open.remove(&client) {
             None if history.len() < operations => {
-                let op = some_op(dice, &KEYS, time as i64);
+                let op = random_op(rng, &KEYS, time as i64);
                 open.insert(client, (history.len(), None));
                 history.push(Call { client, op, called: time, returned: None });
             }
             None => {}
             Some((index, None)) => {
-                if dice.one_in(lost) {
-                    // It never takes effect, and nobody will know.
+                if rng.one_in(lost) {
+                    // // Drop the request: it never takes effect, and the client sees an unknown
+                    // outcome.
                     names[at] += 100;
                     continue;
                 }
                 let ret = store.invoke(&history[index].op);
                 open.insert(client, (index, Some(ret)));
             }
-            Some((_, Some(_))) if dice.one_in(lost) => names[at] += 100,
+            Some((_, Some(_))) if rng.one_in(lost) => names[at] += 100,
             Some((index, Some(ret))) => history[index].returned = Some((time, ret)),
         }
     }
     history
 }
 
-fn some_op(dice: &mut Dice, keys: &[Key], value: i64) -> Op {
-    let count = 1 + dice.below(keys.len());
-    let some = dice.some(keys, count);
+fn random_op(rng: &mut SeededRng, keys: &[Key], value: i64) -> Op {
+    let count = 1 + rng.below(keys.len());
+    let some = rng.sample(keys, count);
     let pairs = || some.iter().map(|key| (*key, value)).collect();
-    match dice.below(10) {
+    match rng.below(10) {
         0 | 1 => Op::Get(some[0]),
         2 => Op::Set(some[0], value),
         3 => Op::Incr(some[0]),
@@ -396,28 +419,28 @@ fn some_op(dice: &mut Dice, keys: &[Key], value: i64) -> Op {
         7 => Op::Msetnx(pairs()),
         8 => Op::Rename(some[0], *some.last().expect("at least one")),
         _ => Op::Exec {
-            watched: if dice.one_in(2) { vec![(some[0], None)] } else { Vec::new() },
+            watched: if rng.one_in(2) { vec![(some[0], None)] } else { Vec::new() },
             body: vec![Op::Mget(keys.to_vec()), Op::Incr(some[0])],
         },
     }
 }
 
-/// Changes something in a history; it may be possible all the same.
-fn corrupt(dice: &mut Dice, history: &mut [Call]) {
+/// Makes one random change to a history. The result may still be linearizable.
+fn corrupt(rng: &mut SeededRng, history: &mut [Call]) {
     let answered: Vec<usize> =
         (0..history.len()).filter(|at| history[*at].returned.is_some()).collect();
     if answered.is_empty() {
         return;
     }
-    let at = *dice.pick(&answered);
-    let other = *dice.pick(&answered);
-    match dice.below(3) {
-        // Another's reply.
+    let at = *rng.pick(&answered);
+    let other = *rng.pick(&answered);
+    match rng.below(3) {
+        // // Copy the reply of another call.
         0 => {
             let stolen = history[other].returned.clone().expect("it is answered").1;
             history[at].returned.as_mut().expect("it is answered").1 = stolen;
         }
-        // Another number.
+        // // Alter the reply's value.
         1 => {
             let (_, ret) = history[at].returned.as_mut().expect("it is answered");
             match ret {
@@ -432,7 +455,7 @@ fn corrupt(dice: &mut Dice, history: &mut [Call]) {
                 Ret::Each(_) => *ret = Ret::Aborted,
             }
         }
-        // Two operations are exchanged in time.
+        // // Swap two operations.
         _ => {
             let (one, another) = (history[at].op.clone(), history[other].op.clone());
             history[at].op = another;
@@ -445,24 +468,24 @@ fn corrupt(dice: &mut Dice, history: &mut [Call]) {
 fn both_checkers_agree_on_generated_histories() {
     let (mut possible, mut impossible) = (0, 0);
     for seed in 0..6_000 {
-        let mut dice = Dice::new(seed);
-        let mut history = happened(&mut dice);
+        let mut rng = SeededRng::new(seed);
+        let mut history = short_history(&mut rng);
         let straight = seed % 3 == 0;
         if !straight {
-            for _ in 0..1 + dice.below(2) {
-                corrupt(&mut dice, &mut history);
+            for _ in 0..1 + rng.below(2) {
+                corrupt(&mut rng, &mut history);
             }
         }
         let whole = check(&history);
-        let by_parts = independent(&history)
+        let by_parts = split_by_keys(&history)
             .iter()
-            .all(|part| matches!(check(part), Verdict::Linearizable(_)));
-        let published = published_says(&history);
-        let ours = matches!(whole, Verdict::Linearizable(_));
+            .all(|part| matches!(check(part), CheckResult::Linearizable(_)));
+        let published = stateright_accepts(&history);
+        let ours = matches!(whole, CheckResult::Linearizable(_));
         assert_eq!(ours, published, "seed {seed}: {whole:?}\n{history:#?}");
         assert_eq!(ours, by_parts, "seed {seed}: whole and in parts\n{history:#?}");
         assert!(ours || !straight, "seed {seed}: it did happen\n{history:#?}");
-        if let Verdict::Linearizable(order) = &whole {
+        if let CheckResult::Linearizable(order) = &whole {
             assert_witness(&history, order);
         }
         *(if ours { &mut possible } else { &mut impossible }) += 1;
@@ -471,25 +494,26 @@ fn both_checkers_agree_on_generated_histories() {
     assert!(possible > 2_500 && impossible > 1_500, "{possible} possible, {impossible} impossible");
 }
 
-/// Each unknown outcome doubles what can have happened; few of the ways differ.
+/// Each unknown outcome doubles the number of possible executions, but few of the executions
+/// differ.
 #[test]
-fn many_unknown_outcomes_are_not_too_hard() {
+fn many_unknown_outcomes_stay_within_search_limit() {
     for seed in 8..16 {
-        let mut dice = Dice::new(seed);
-        let history = happened_to(&mut dice, 6, 600, 50);
+        let mut rng = SeededRng::new(seed);
+        let history = simulate_history(&mut rng, 6, 600, 50);
         let unknown = history.iter().filter(|call| call.returned.is_none()).count();
         assert!(unknown > 10, "seed {seed}: {unknown} unknown outcomes");
         match check(&history) {
-            Verdict::Linearizable(order) => assert_witness(&history, &order),
+            CheckResult::Linearizable(order) => assert_witness(&history, &order),
             other => panic!("seed {seed}, {unknown} unknown outcomes: {other:?}"),
         }
     }
 }
 
-/// Calls of unknown outcome could each have taken effect or not, in any order: all but a few of these ways come to
-/// the same.
+/// Calls with unknown outcomes may take effect in any subset and order, but these executions lead
+/// to only a few distinct states.
 #[test]
-fn unknown_outcomes_that_come_to_the_same_are_searched_once() {
+fn equivalent_unknown_outcomes_are_searched_once() {
     const COUNT: u64 = 40;
     type Calls = fn(u64) -> Op;
     let equal: Calls = |_| Op::Incr(0);
@@ -506,16 +530,16 @@ fn unknown_outcomes_that_come_to_the_same_are_searched_once() {
             let returned = Some((COUNT + 2, Ret::Value(Some(seen))));
             history.push(Call { client: 0, op: Op::Get(0), called: COUNT + 1, returned });
             match check(&history) {
-                Verdict::Linearizable(order) if is_possible => assert_witness(&history, &order),
-                Verdict::Impossible(_) if !is_possible => {}
+                CheckResult::Linearizable(order) if is_possible => assert_witness(&history, &order),
+                CheckResult::NotLinearizable(_) if !is_possible => {}
                 other => panic!("{seen}: {other:?}"),
             }
         }
     }
 }
 
-/// The order found is one: the model answers so, and nothing is taken after something that was
-/// called only when it had returned.
+/// Asserts that `order` is a valid linearization: the model gives the recorded replies, and no
+/// operation follows one that was called after it returned.
 #[track_caller]
 fn assert_witness(history: &[Call], order: &[usize]) {
     let mut store = Store::default();
@@ -536,8 +560,9 @@ fn assert_witness(history: &[Call], order: &[usize]) {
     assert_eq!(answered.count(), taken.count(), "an answered operation is missing");
 }
 
-/// Calls given as client, call, return (0: never), operation, reply.
-fn story(lines: &[(u64, u64, u64, Op, Ret)]) -> Vec<Call> {
+/// Builds a history from tuples of client, call time, return time (0 for none), operation and
+/// reply.
+fn history_from(lines: &[(u64, u64, u64, Op, Ret)]) -> Vec<Call> {
     let calls = lines.iter().cloned();
     calls
         .map(|(client, called, returned, op, ret)| Call {
@@ -550,21 +575,30 @@ fn story(lines: &[(u64, u64, u64, Op, Ret)]) -> Vec<Call> {
 }
 
 #[track_caller]
-fn both_say(expected: bool, lines: &[(u64, u64, u64, Op, Ret)]) {
-    let history = story(lines);
-    assert_eq!(published_says(&history), expected, "the published tester");
-    let verdict = check(&history);
-    assert_eq!(matches!(verdict, Verdict::Linearizable(_)), expected, "{verdict:?}");
+fn assert_both_checkers(expected: bool, lines: &[(u64, u64, u64, Op, Ret)]) {
+    let history = history_from(lines);
+    assert_eq!(stateright_accepts(&history), expected, "the published tester");
+    let result = check(&history);
+    assert_eq!(matches!(result, CheckResult::Linearizable(_)), expected, "{result:?}");
 }
 
 #[test]
-fn a_stale_read_is_impossible() {
+fn stale_read_is_rejected() {
     let reads = |value| Ret::Value(value);
-    both_say(true, &[(1, 1, 4, Op::Set(0, 7), Ret::Ok), (2, 2, 3, Op::Get(0), reads(None))]);
-    both_say(true, &[(1, 1, 4, Op::Set(0, 7), Ret::Ok), (2, 2, 3, Op::Get(0), reads(Some(7)))]);
-    both_say(false, &[(1, 1, 2, Op::Set(0, 7), Ret::Ok), (2, 3, 4, Op::Get(0), reads(None))]);
-    // Once seen by one it has happened for all.
-    both_say(
+    assert_both_checkers(
+        true,
+        &[(1, 1, 4, Op::Set(0, 7), Ret::Ok), (2, 2, 3, Op::Get(0), reads(None))],
+    );
+    assert_both_checkers(
+        true,
+        &[(1, 1, 4, Op::Set(0, 7), Ret::Ok), (2, 2, 3, Op::Get(0), reads(Some(7)))],
+    );
+    assert_both_checkers(
+        false,
+        &[(1, 1, 2, Op::Set(0, 7), Ret::Ok), (2, 3, 4, Op::Get(0), reads(None))],
+    );
+    // // Once one client has seen a write, all later reads must see it.
+    assert_both_checkers(
         false,
         &[
             (1, 1, 9, Op::Set(0, 7), Ret::Ok),
@@ -575,7 +609,7 @@ fn a_stale_read_is_impossible() {
 }
 
 #[test]
-fn an_mset_in_two_halves_is_impossible() {
+fn partially_visible_mset_is_rejected() {
     let mset = Op::Mset(vec![(0, 7), (1, 7)]);
     let sees = |values: [Option<i64>; 2]| Ret::Values(values.to_vec());
     let lines = |one, other| {
@@ -585,19 +619,19 @@ fn an_mset_in_two_halves_is_impossible() {
             (3, 4, 5, Op::Mget(vec![0, 1]), sees(other)),
         ]
     };
-    both_say(true, &lines([None, None], [Some(7), Some(7)]));
-    both_say(false, &lines([Some(7), None], [Some(7), Some(7)]));
-    both_say(false, &lines([Some(7), Some(7)], [None, None]));
+    assert_both_checkers(true, &lines([None, None], [Some(7), Some(7)]));
+    assert_both_checkers(false, &lines([Some(7), None], [Some(7), Some(7)]));
+    assert_both_checkers(false, &lines([Some(7), Some(7)], [None, None]));
 }
 
 #[test]
-fn an_unknown_write_may_come_late_or_never_but_once() {
+fn unknown_write_takes_effect_at_most_once() {
     let incr = |returned, number| (1, 1, returned, Op::Incr(0), Ret::Int(number));
     let get = |client, called, value| (client, called, called + 1, Op::Get(0), Ret::Value(value));
-    both_say(true, &[incr(0, 0), get(2, 2, None), get(2, 4, Some(1))]);
-    both_say(true, &[incr(0, 0), get(2, 2, None), get(2, 4, None)]);
-    both_say(false, &[incr(0, 0), get(2, 2, Some(1)), get(2, 4, None)]);
-    both_say(false, &[incr(0, 0), get(2, 2, Some(1)), get(2, 4, Some(2))]);
+    assert_both_checkers(true, &[incr(0, 0), get(2, 2, None), get(2, 4, Some(1))]);
+    assert_both_checkers(true, &[incr(0, 0), get(2, 2, None), get(2, 4, None)]);
+    assert_both_checkers(false, &[incr(0, 0), get(2, 2, Some(1)), get(2, 4, None)]);
+    assert_both_checkers(false, &[incr(0, 0), get(2, 2, Some(1)), get(2, 4, Some(2))]);
 }
 
 #[test]
@@ -605,18 +639,18 @@ fn two_msetnx_of_one_key_cannot_both_win() {
     let one = Op::Msetnx(vec![(0, 1), (1, 1)]);
     let other = Op::Msetnx(vec![(1, 2), (2, 2)]);
     let race = |a, b| [(1, 1, 3, one.clone(), Ret::Int(a)), (2, 2, 4, other.clone(), Ret::Int(b))];
-    both_say(true, &race(1, 0));
-    both_say(true, &race(0, 1));
-    both_say(false, &race(1, 1));
-    both_say(false, &race(0, 0));
+    assert_both_checkers(true, &race(1, 0));
+    assert_both_checkers(true, &race(0, 1));
+    assert_both_checkers(false, &race(1, 1));
+    assert_both_checkers(false, &race(0, 0));
 }
 
 #[test]
-fn a_transaction_that_overwrote_what_it_watched_is_impossible() {
+fn commit_after_watched_key_changed_is_rejected() {
     let exec = Op::Exec { watched: vec![(0, Some(1))], body: vec![Op::Set(0, 3)] };
     let done = Ret::Each(vec![Ret::Ok]);
     let set = |called, value| (1, called, called + 1, Op::Set(0, value), Ret::Ok);
-    both_say(true, &[set(1, 1), (2, 3, 6, exec.clone(), done.clone())]);
-    both_say(false, &[set(1, 1), set(3, 2), (2, 5, 6, exec.clone(), done)]);
-    both_say(true, &[set(1, 1), set(3, 2), (2, 5, 6, exec, Ret::Aborted)]);
+    assert_both_checkers(true, &[set(1, 1), (2, 3, 6, exec.clone(), done.clone())]);
+    assert_both_checkers(false, &[set(1, 1), set(3, 2), (2, 5, 6, exec.clone(), done)]);
+    assert_both_checkers(true, &[set(1, 1), set(3, 2), (2, 5, 6, exec, Ret::Aborted)]);
 }

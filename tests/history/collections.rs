@@ -1,22 +1,22 @@
-//! Lists, sets, sorted sets and streams under faults: what was acknowledged is there, and an element
-//! that moves is never lost and never twice.
+//! Tests lists, sets, sorted sets and streams under faults. Acknowledged writes must persist, and a
+//! moved element must never be lost or duplicated.
 //!
-//! Each kind of collection has clients of its own, all on one cluster. They write down what they were
-//! told, and what they were not told; in the end that must fit what is found.
+//! Each kind of collection has its own clients, all on one cluster. The clients record replies and
+//! unknown outcomes, and the final contents must be consistent with these records.
 
-use crate::dice::Dice;
-use crate::harness::{Client, Cluster, PATIENCE, Protocol, StopAtEnd, eventually};
+use crate::harness::{Client, Cluster, Protocol, StopOnDrop, TIMEOUT, eventually};
 use crate::nemesis::Nemesis;
-use crate::recorder::{Outcome, has, outcome};
+use crate::recorder::{Outcome, outcome, supports_command};
+use crate::rng::SeededRng;
 use crate::{jobs, members, workers};
 use redis::Value;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How long a client waits after a refusal, or for a node that does not listen.
+/// The delay after a rejected request or a failed connection attempt.
 const BACKOFF: Duration = Duration::from_millis(5);
 
-/// What all clients share.
+/// State shared by all clients.
 #[derive(Default)]
 pub struct Shared {
     clock: AtomicU64,
@@ -24,36 +24,36 @@ pub struct Shared {
     stop: AtomicBool,
 }
 
-/// A client that goes on whatever becomes of its connection.
+/// A client that reconnects after connection failures.
 pub struct Worker<'a> {
-    /// Its own, among all.
+    /// The client's unique name.
     pub name: String,
-    pub dice: Dice,
+    pub rng: SeededRng,
     port: u16,
     connection: Option<Client>,
     shared: &'a Shared,
-    named: u64,
+    values_generated: u64,
 }
 
 impl Worker<'_> {
-    /// Whether there is more to do.
-    pub fn goes_on(&self) -> bool {
+    /// Returns whether the client should keep running.
+    pub fn is_running(&self) -> bool {
         !self.shared.stop.load(Ordering::Relaxed)
     }
 
-    /// A moment in the order of all that clients ask and are told.
+    /// Returns the next value of the logical clock that orders all clients' requests and replies.
     pub fn now(&self) -> u64 {
         self.shared.clock.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// A text that no client has used before.
-    pub fn novelty(&mut self) -> String {
-        self.named += 1;
-        format!("{}:{}", self.name, self.named)
+    /// Returns a string that is unique across all clients.
+    pub fn unique_value(&mut self) -> String {
+        self.values_generated += 1;
+        format!("{}:{}", self.name, self.values_generated)
     }
 
-    /// Asks for one command, given as words between spaces.
-    pub fn ask(&mut self, line: &str) -> Outcome {
+    /// Sends one command, given as space-separated arguments.
+    pub fn request(&mut self, line: &str) -> Outcome {
         if self.connection.is_none() {
             self.connection = Client::connect(self.port, Protocol::Resp2).ok();
         }
@@ -62,7 +62,7 @@ impl Worker<'_> {
             return Outcome::Refused;
         };
         let words: Vec<&str> = line.split(' ').collect();
-        let outcome = outcome(line, client.ask(&words));
+        let outcome = outcome(line, client.query(&words));
         match outcome {
             Outcome::Answered(_) => drop(self.shared.answered.fetch_add(1, Ordering::Relaxed)),
             Outcome::Refused => std::thread::sleep(BACKOFF),
@@ -71,17 +71,17 @@ impl Worker<'_> {
         outcome
     }
 
-    /// Asks until there is an answer.
+    /// Retries a command until it succeeds.
     #[track_caller]
-    pub fn insist(&mut self, line: &str) -> Value {
-        eventually(&format!("{line} is answered"), PATIENCE, || match self.ask(line) {
+    pub fn request_with_retry(&mut self, line: &str) -> Value {
+        eventually(&format!("{line} is answered"), TIMEOUT, || match self.request(line) {
             Outcome::Answered(value) => Some(value),
             Outcome::Refused | Outcome::Unknown => None,
         })
     }
 }
 
-/// The strings of a reply, in their order, however deep they lie.
+/// Flattens a nested reply into its bulk strings, in order.
 pub fn texts(value: &Value) -> Vec<String> {
     match value {
         Value::BulkString(bytes) => vec![String::from_utf8_lossy(bytes).into_owned()],
@@ -90,27 +90,29 @@ pub fn texts(value: &Value) -> Vec<String> {
     }
 }
 
-/// Runs clients of every kind that the cluster has commands for, and a fault beside them.
-fn judged(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster, &dyn Fn(u64))) {
+/// Runs clients for every supported collection type while `fault` runs, then checks the final
+/// contents.
+fn run_and_check(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster, &dyn Fn(u64))) {
     const EACH: u16 = 3;
-    let (lists, sets) = (has(cluster, "lmove"), has(cluster, "smove"));
-    let (sorted, streams) = (has(cluster, "zpopmin"), has(cluster, "xautoclaim"));
+    let (lists, sets) = (supports_command(cluster, "lmove"), supports_command(cluster, "smove"));
+    let (sorted, streams) =
+        (supports_command(cluster, "zpopmin"), supports_command(cluster, "xautoclaim"));
     if !(lists || sets || sorted || streams) {
         eprintln!("SKIPPED: no collections yet");
         return;
     }
-    let blocking = has(cluster, "blmove");
+    let blocking = supports_command(cluster, "blmove");
     let keys = |kind: &str| cluster.keys_everywhere(kind, 1);
     let (moved, popped, ranked) = (keys("moved"), keys("popped"), keys("ranked"));
     let (sets_keys, scores, logs) = (keys("set"), keys("score"), keys("log"));
     let shared = Shared::default();
     let worker = |port: u16, name: String, seed: u64| Worker {
         name,
-        dice: Dice::new(seed),
+        rng: SeededRng::new(seed),
         port,
         connection: None,
         shared: &shared,
-        named: 0,
+        values_generated: 0,
     };
     let ports: Vec<u16> = cluster.ids().map(|id| cluster.ports(id).client).collect();
     let mut first = worker(ports[0], "first".into(), 0);
@@ -118,15 +120,15 @@ fn judged(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster, &dyn Fn(u64)))
         workers::prepare(&mut first, &logs);
     }
     let notes = std::thread::scope(|scope| {
-        let at_end = StopAtEnd(&shared.stop);
+        let at_end = StopOnDrop(&shared.stop);
         let (mut jobs, mut members, mut entries) = (Vec::new(), Vec::new(), Vec::new());
         for n in 0..EACH {
             let port = ports[usize::from(n) % ports.len()];
             let worker = |kind: &str| worker(port, format!("{kind}{n}"), u64::from(n) + 1);
             if lists {
                 let ways = [
-                    (&moved, jobs::Way::Moved { blocking }),
-                    (&popped, jobs::Way::Popped { blocking }),
+                    (&moved, jobs::QueueMode::Moved { blocking }),
+                    (&popped, jobs::QueueMode::Popped { blocking }),
                 ];
                 for (keys, way) in ways {
                     let worker = worker(if keys == &moved { "m" } else { "p" });
@@ -134,7 +136,7 @@ fn judged(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster, &dyn Fn(u64)))
                 }
             }
             if sorted {
-                let (worker, way) = (worker("z"), jobs::Way::Ranked { blocking });
+                let (worker, way) = (worker("z"), jobs::QueueMode::Ranked { blocking });
                 let keys = &ranked;
                 jobs.push((keys, way, scope.spawn(move || jobs::work(worker, keys, way))));
             }
@@ -151,7 +153,7 @@ fn judged(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster, &dyn Fn(u64)))
         }
         let more = |calls: u64| {
             let before = shared.answered.load(Ordering::Relaxed);
-            eventually(&format!("{calls} more calls are answered"), PATIENCE, || {
+            eventually(&format!("{calls} more calls are answered"), TIMEOUT, || {
                 (shared.answered.load(Ordering::Relaxed) >= before + calls).then_some(())
             });
         };
@@ -167,37 +169,37 @@ fn judged(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster, &dyn Fn(u64)))
         (jobs, members, entries)
     });
     println!("{} answers", shared.answered.load(Ordering::Relaxed));
-    // What was under way when its client gave up has ended, one way or the other.
-    cluster.wait_at_rest();
+    // // Wait until all requests with an unknown outcome have committed or aborted.
+    cluster.wait_idle();
     let (jobs, members, entries) = notes;
     for keys in [&moved, &popped, &ranked] {
         let notes: Vec<_> = jobs.iter().filter(|(of, ..)| *of == keys).collect();
         if let Some((_, way, _)) = notes.first() {
             let notes = notes.iter().map(|(_, _, notes)| notes);
-            jobs::judge(&mut first, keys, *way, &notes.collect::<Vec<_>>());
+            jobs::check(&mut first, keys, *way, &notes.collect::<Vec<_>>());
         }
     }
-    members::judge(&mut first, &sets_keys, &scores, &members);
+    members::check(&mut first, &sets_keys, &scores, &members);
     if streams {
-        workers::judge(&mut first, &logs, &entries);
+        workers::check(&mut first, &logs, &entries);
     }
 }
 
 #[test]
-fn collections_keep_what_was_acknowledged() {
+fn collections_retain_acknowledged_writes() {
     let mut cluster = Cluster::start();
-    judged(&mut cluster, |_, more| more(1_500));
+    run_and_check(&mut cluster, |_, more| more(1_500));
 }
 
 #[test]
-fn collections_keep_what_was_acknowledged_whatever_happens() {
+fn collections_retain_acknowledged_writes_under_faults() {
     let mut cluster = Cluster::start_networked();
-    judged(&mut cluster, |cluster, more| {
+    run_and_check(&mut cluster, |cluster, more| {
         let mut nemesis = Nemesis::new(4);
-        while nemesis.goes_on() {
-            nemesis.strike(cluster);
+        while nemesis.has_time_left() {
+            nemesis.inject_faults(cluster);
         }
-        nemesis.rest_in_peace(cluster);
+        nemesis.heal(cluster);
         more(300);
     });
 }

@@ -1,51 +1,57 @@
-//! Searches histories of growing lists for cycles, as Elle does (Kingsbury and Alvaro, *Elle:
+//! Detects dependency cycles in list-append histories, as Elle does (Kingsbury and Alvaro, *Elle:
 //! Inferring Isolation Anomalies from Experimental Observations*, 2020).
 //!
-//! A list that only grows shows in each read the order of all writes before it. From the reads
-//! follow the order in which values were appended, and with it who must have come before whom:
-//! the appender of a value before the appender of the next (ww), before whoever read it (wr), and
-//! whoever did not read it yet before its appender (rw); whoever had returned before whoever was
-//! called later (rt). Strict serialisability forbids every cycle of these. The search is linear in
-//! the history, so histories may be long and transactions over any keys.
+//! Each read of an append-only list reveals the order of all earlier writes to that list. This
+//! order gives four kinds of edge from a transaction A to a transaction B:
+//!
+//! - ww: A appended a value and B appended the next one.
+//! - wr: A appended a value that B read.
+//! - rw: A read the list before B's append.
+//! - rt: A returned before B was called.
+//!
+//! Strict serialisability forbids any cycle of these edges. The search is linear in the size of the
+//! history, so histories can be long and transactions can span any keys.
 
-use crate::dice::Dice;
+use crate::rng::SeededRng;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A list, as an index.
+/// The index of a list.
 pub type List = usize;
 
 /// One step of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Appends a value; each is appended once in a history.
+    /// An append of a value that is unique within the history.
     Append(List, u64),
-    /// Reads the list; what it held if the answer came.
+    /// A read of a list, with the returned values if the transaction got a reply.
     Read(List, Vec<u64>),
 }
 
-/// A transaction, or a command, as its client saw it.
+/// A transaction or single command, as observed by its client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Txn {
     pub steps: Vec<Step>,
     pub called: u64,
-    /// When it was answered; without, its reads mean nothing and its appends may not have happened.
+    /// The logical time of the reply. If `None`, the reads are meaningless and the appends may or
+    /// may not have taken effect.
     pub returned: Option<u64>,
 }
 
-/// Finds what strict serialisability forbids; `Ok` is the number of edges that were drawn.
-pub fn judge(history: &[Txn]) -> Result<usize, String> {
+/// Checks a history for strict serialisability. Returns the number of graph edges, or a description
+/// of the anomaly.
+pub fn check_history(history: &[Txn]) -> Result<usize, String> {
     let appenders = appenders(history)?;
     let orders = orders(history, &appenders)?;
-    whole_reads(history, &appenders)?;
-    nothing_lost(history, &orders)?;
-    let graph = Graph::draw(history, &appenders, &orders);
+    check_atomic_reads(history, &appenders)?;
+    check_no_lost_appends(history, &orders)?;
+    let graph = Graph::build(history, &appenders, &orders);
     match graph.cycle() {
         None => Ok(graph.edges.iter().map(Vec::len).sum()),
-        Some(cycle) => Err(format!("a cycle:\n{}", graph.tell(history, &cycle))),
+        Some(cycle) => Err(format!("a cycle:\n{}", graph.format_cycle(history, &cycle))),
     }
 }
 
-/// Who appended each value.
+/// Maps each list and value to the transaction that appended the value.
 fn appenders(history: &[Txn]) -> Result<BTreeMap<(List, u64), usize>, String> {
     let mut appenders = BTreeMap::new();
     for (index, txn) in history.iter().enumerate() {
@@ -60,7 +66,7 @@ fn appenders(history: &[Txn]) -> Result<BTreeMap<(List, u64), usize>, String> {
     Ok(appenders)
 }
 
-/// The reads of transactions that were answered.
+/// Returns the reads of all transactions that got a reply.
 fn reads(history: &[Txn]) -> impl Iterator<Item = (usize, List, &[u64])> {
     let answered = history.iter().enumerate().filter(|(_, txn)| txn.returned.is_some());
     answered.flat_map(|(index, txn)| {
@@ -71,7 +77,8 @@ fn reads(history: &[Txn]) -> impl Iterator<Item = (usize, List, &[u64])> {
     })
 }
 
-/// The order of each list's values: its longest read, of which every other must be a beginning.
+/// Returns the order of each list's values, taken from its longest read. Every other read must be a
+/// prefix of that read.
 fn orders(
     history: &[Txn],
     appenders: &BTreeMap<(List, u64), usize>,
@@ -101,8 +108,12 @@ fn orders(
     Ok(orders)
 }
 
-/// Nobody else reads between two appends of a transaction to one list, and itself it reads them.
-fn whole_reads(history: &[Txn], appenders: &BTreeMap<(List, u64), usize>) -> Result<(), String> {
+/// Checks that no transaction reads between another transaction's appends to one list, and that
+/// each transaction reads its own appends.
+fn check_atomic_reads(
+    history: &[Txn],
+    appenders: &BTreeMap<(List, u64), usize>,
+) -> Result<(), String> {
     for (index, list, values) in reads(history) {
         let Some(last) = values.last() else { continue };
         let appender = appenders[&(list, *last)];
@@ -135,8 +146,9 @@ fn whole_reads(history: &[Txn], appenders: &BTreeMap<(List, u64), usize>) -> Res
     Ok(())
 }
 
-/// What was acknowledged is there. The history ends with a read of every list.
-fn nothing_lost(history: &[Txn], orders: &BTreeMap<List, Vec<u64>>) -> Result<(), String> {
+/// Checks that no acknowledged append is lost and no transaction is partially applied. The history
+/// must end with a read of every list.
+fn check_no_lost_appends(history: &[Txn], orders: &BTreeMap<List, Vec<u64>>) -> Result<(), String> {
     let there: BTreeSet<(List, u64)> = orders
         .iter()
         .flat_map(|(list, values)| values.iter().map(|value| (*list, *value)))
@@ -155,26 +167,29 @@ fn nothing_lost(history: &[Txn], orders: &BTreeMap<List, Vec<u64>>) -> Result<()
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Why {
-    /// Appended the value before.
+enum EdgeKind {
+    /// The source appended the value that precedes the target's value.
     Ww,
-    /// Appended what the other read.
+    /// The source appended a value that the target read.
     Wr,
-    /// Read before the other appended.
+    /// The source read the list before the target's append.
     Rw,
-    /// Returned before the other was called.
+    /// The source returned before the target was called.
     Rt,
 }
 
-/// Transactions by index, then one moment a return: a transaction leads to the moment of its
-/// return, each moment to the next, and the last moment before a call to that call. So there are
-/// as many edges of time as transactions and not their square.
+/// The dependency graph. Its nodes are the transactions, by index, followed by one time node per
+/// return.
+///
+/// A transaction points to the time node of its return, and each time node points to the next. The
+/// last time node before a call points to the called transaction. The number of real-time edges is
+/// therefore linear rather than quadratic.
 struct Graph {
-    edges: Vec<Vec<(usize, Why)>>,
+    edges: Vec<Vec<(usize, EdgeKind)>>,
 }
 
 impl Graph {
-    fn draw(
+    fn build(
         history: &[Txn],
         appenders: &BTreeMap<(List, u64), usize>,
         orders: &BTreeMap<List, Vec<u64>>,
@@ -187,40 +202,40 @@ impl Graph {
         returns.sort_unstable();
         let mut graph = Graph { edges: vec![Vec::new(); history.len() + returns.len()] };
         for (moment, (_, index)) in returns.iter().enumerate() {
-            graph.add(*index, history.len() + moment, Why::Rt);
+            graph.add(*index, history.len() + moment, EdgeKind::Rt);
             if moment > 0 {
-                graph.add(history.len() + moment - 1, history.len() + moment, Why::Rt);
+                graph.add(history.len() + moment - 1, history.len() + moment, EdgeKind::Rt);
             }
         }
         for (index, txn) in history.iter().enumerate() {
             let before = returns.partition_point(|(time, _)| *time < txn.called);
             if before > 0 {
-                graph.add(history.len() + before - 1, index, Why::Rt);
+                graph.add(history.len() + before - 1, index, EdgeKind::Rt);
             }
         }
         for (list, values) in orders {
             for pair in values.windows(2) {
-                graph.add(appenders[&(*list, pair[0])], appenders[&(*list, pair[1])], Why::Ww);
+                graph.add(appenders[&(*list, pair[0])], appenders[&(*list, pair[1])], EdgeKind::Ww);
             }
         }
         for (reader, list, values) in reads(history) {
             if let Some(last) = values.last() {
-                graph.add(appenders[&(list, *last)], reader, Why::Wr);
+                graph.add(appenders[&(list, *last)], reader, EdgeKind::Wr);
             }
             if let Some(next) = orders[&list].get(values.len()) {
-                graph.add(reader, appenders[&(list, *next)], Why::Rw);
+                graph.add(reader, appenders[&(list, *next)], EdgeKind::Rw);
             }
         }
         graph
     }
 
-    fn add(&mut self, from: usize, to: usize, why: Why) {
+    fn add(&mut self, from: usize, to: usize, why: EdgeKind) {
         if from != to {
             self.edges[from].push((to, why));
         }
     }
 
-    /// Some cycle, if there is one: a depth-first search that meets its own path.
+    /// Returns a cycle, if one exists, using depth-first search.
     fn cycle(&self) -> Option<Vec<usize>> {
         let (mut entered, mut left) =
             (vec![false; self.edges.len()], vec![false; self.edges.len()]);
@@ -229,7 +244,7 @@ impl Graph {
                 continue;
             }
             entered[start] = true;
-            // Who is on the path, and which of its edges comes next.
+            // // The nodes on the current path, each with the index of its next edge to visit.
             let mut path = vec![(start, 0)];
             while let Some((node, edge)) = path.last_mut() {
                 let node = *node;
@@ -251,7 +266,7 @@ impl Graph {
         None
     }
 
-    /// The shortest cycle through any one node of a cycle: it reads better.
+    /// Returns the shortest cycle through any node of `cycle`, to keep the report readable.
     fn shortest(&self, cycle: Vec<usize>) -> Vec<usize> {
         let mut best = cycle.clone();
         for start in cycle {
@@ -280,7 +295,7 @@ impl Graph {
         best
     }
 
-    fn tell(&self, history: &[Txn], cycle: &[usize]) -> String {
+    fn format_cycle(&self, history: &[Txn], cycle: &[usize]) -> String {
         let lines = (0..cycle.len()).filter_map(|at| {
             let (from, to) = (cycle[at], cycle[(at + 1) % cycle.len()]);
             let (_, why) = self.edges[from].iter().find(|(other, _)| *other == to)?;
@@ -291,16 +306,17 @@ impl Graph {
     }
 }
 
-/// A history that happened one transaction after the other, with calls and returns around it.
-fn happened(dice: &mut Dice) -> Vec<Txn> {
+/// Generates a valid history by running transactions serially, with call and return times around
+/// each execution.
+fn serial_history(rng: &mut SeededRng) -> Vec<Txn> {
     const LISTS: usize = 3;
     let mut lists: BTreeMap<List, Vec<u64>> = BTreeMap::new();
     let mut history = Vec::new();
     for n in 1..=30u64 {
         let mut steps = Vec::new();
-        for part in 0..1 + dice.below(3) as u64 {
-            let list = dice.below(LISTS);
-            if dice.one_in(2) {
+        for part in 0..1 + rng.below(3) as u64 {
+            let list = rng.below(LISTS);
+            if rng.one_in(2) {
                 lists.entry(list).or_default().push(n * 10 + part);
                 steps.push(Step::Append(list, n * 10 + part));
             } else {
@@ -308,8 +324,8 @@ fn happened(dice: &mut Dice) -> Vec<Txn> {
             }
         }
         let at = n * 100;
-        let called = at - dice.below(180).min(at as usize - 1) as u64;
-        let returned = (!dice.one_in(10)).then(|| at + dice.below(180) as u64);
+        let called = at - rng.below(180).min(at as usize - 1) as u64;
+        let returned = (!rng.one_in(10)).then(|| at + rng.below(180) as u64);
         history.push(Txn { steps, called, returned });
     }
     let steps = (0..LISTS)
@@ -320,14 +336,14 @@ fn happened(dice: &mut Dice) -> Vec<Txn> {
 }
 
 #[test]
-fn what_happened_has_no_cycle_and_what_was_changed_mostly_has() {
+fn valid_histories_pass_and_most_corrupted_ones_fail() {
     let mut found = 0;
     const SEEDS: u64 = 1_000;
     for seed in 0..SEEDS {
-        let mut dice = Dice::new(seed);
-        let mut history = happened(&mut dice);
-        judge(&history).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
-        // A read that misses the newest value although it had returned to somebody.
+        let mut rng = SeededRng::new(seed);
+        let mut history = serial_history(&mut rng);
+        check_history(&history).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+        // // Make one read stale by dropping its newest values.
         let reads: Vec<(usize, usize)> = (0..history.len() - 1)
             .filter(|at| history[*at].returned.is_some())
             .flat_map(|at| (0..history[at].steps.len()).map(move |step| (at, step)))
@@ -335,78 +351,86 @@ fn what_happened_has_no_cycle_and_what_was_changed_mostly_has() {
                 matches!(&history[*at].steps[*step], Step::Read(_, values) if values.len() > 1)
             })
             .collect();
-        if let Some((at, step)) = (!reads.is_empty()).then(|| *dice.pick(&reads)) {
+        if let Some((at, step)) = (!reads.is_empty()).then(|| *rng.pick(&reads)) {
             let Step::Read(_, values) = &mut history[at].steps[step] else { unreachable!() };
             values.truncate(values.len() / 2);
-            found += u64::from(judge(&history).is_err());
+            found += u64::from(check_history(&history).is_err());
         }
     }
     println!("{found} of {SEEDS} changed histories are impossible");
     assert!(found > SEEDS * 8 / 10, "{found} of {SEEDS}");
 }
 
-/// Transactions in the order of their calls, all open at once unless they say when they returned.
-fn open(all: &[&[Step]]) -> Vec<Txn> {
+/// Builds a history in which the transactions are called in the given order and all overlap.
+fn concurrent(all: &[&[Step]]) -> Vec<Txn> {
     let count = all.len() as u64;
     let txns = (1..).zip(all);
     txns.map(|(n, steps)| Txn { steps: steps.to_vec(), called: n, returned: Some(count + n) })
         .collect()
 }
 
-/// Adds the read of everything that every history ends with.
-fn ended(mut history: Vec<Txn>, lists: &[&[u64]]) -> Result<usize, String> {
+/// Appends the final read of all lists and checks the history.
+fn check_with_final_read(mut history: Vec<Txn>, lists: &[&[u64]]) -> Result<usize, String> {
     let steps = lists.iter().enumerate().map(|(list, values)| Step::Read(list, values.to_vec()));
     history.push(Txn { steps: steps.collect(), called: 1_000, returned: Some(1_001) });
-    judge(&history)
+    check_history(&history)
 }
 
 #[test]
-fn the_anomalies_of_the_book_are_found() {
+fn standard_anomalies_are_detected() {
     use Step::{Append as A, Read as R};
-    let complaint = |result: Result<usize, String>| result.expect_err("it is impossible");
+    let anomaly = |result: Result<usize, String>| result.expect_err("it is impossible");
 
-    // Dirty write: two transactions interleave.
-    let g0 = open(&[&[A(0, 1), A(1, 1)], &[A(0, 2), A(1, 2)]]);
-    assert!(complaint(ended(g0.clone(), &[&[1, 2], &[2, 1]])).contains("Ww"));
-    assert!(ended(g0, &[&[1, 2], &[1, 2]]).is_ok());
+    // // Dirty write: the appends of two transactions interleave.
+    let g0 = concurrent(&[&[A(0, 1), A(1, 1)], &[A(0, 2), A(1, 2)]]);
+    assert!(anomaly(check_with_final_read(g0.clone(), &[&[1, 2], &[2, 1]])).contains("Ww"));
+    assert!(check_with_final_read(g0, &[&[1, 2], &[1, 2]]).is_ok());
 
-    // Circular information flow: each reads the other.
-    let g1c = open(&[&[A(0, 1), R(1, vec![1])], &[A(1, 1), R(0, vec![1])]]);
-    assert!(complaint(ended(g1c, &[&[1], &[1]])).contains("Wr"));
+    // // Circular information flow: each transaction reads the other's append.
+    let g1c = concurrent(&[&[A(0, 1), R(1, vec![1])], &[A(1, 1), R(0, vec![1])]]);
+    assert!(anomaly(check_with_final_read(g1c, &[&[1], &[1]])).contains("Wr"));
 
-    // Read skew: one of two appends is seen.
-    let skew = open(&[&[A(0, 1), A(1, 1)], &[R(0, vec![1]), R(1, vec![])]]);
-    assert!(complaint(ended(skew, &[&[1], &[1]])).contains("Rw"));
+    // // Read skew: a reader sees only one of a transaction's two appends.
+    let skew = concurrent(&[&[A(0, 1), A(1, 1)], &[R(0, vec![1]), R(1, vec![])]]);
+    assert!(anomaly(check_with_final_read(skew, &[&[1], &[1]])).contains("Rw"));
 
-    // Write skew: neither saw the other.
-    let g2 = open(&[&[R(0, vec![]), A(1, 1)], &[R(1, vec![]), A(0, 1)]]);
-    assert!(complaint(ended(g2, &[&[1], &[1]])).contains("Rw"));
+    // // Write skew: neither transaction sees the other's append.
+    let g2 = concurrent(&[&[R(0, vec![]), A(1, 1)], &[R(1, vec![]), A(0, 1)]]);
+    assert!(anomaly(check_with_final_read(g2, &[&[1], &[1]])).contains("Rw"));
 
-    // A stale read: serialisable, but not in the order of time.
-    let mut stale = open(&[&[A(0, 1)], &[R(0, vec![])]]);
-    assert!(ended(stale.clone(), &[&[1]]).is_ok());
+    // // Stale read: serialisable, but not in real-time order.
+    let mut stale = concurrent(&[&[A(0, 1)], &[R(0, vec![])]]);
+    assert!(check_with_final_read(stale.clone(), &[&[1]]).is_ok());
     (stale[1].called, stale[1].returned) = (10, Some(11));
-    assert!(complaint(ended(stale, &[&[1]])).contains("Rt"));
+    assert!(anomaly(check_with_final_read(stale, &[&[1]])).contains("Rt"));
 
-    // Half a transaction is read.
-    let half = open(&[&[A(0, 1), A(0, 2)], &[R(0, vec![1])]]);
-    assert!(complaint(ended(half, &[&[1, 2]])).contains("middle"));
+    // // Intermediate read: a reader sees only the first of two appends to one list.
+    let half = concurrent(&[&[A(0, 1), A(0, 2)], &[R(0, vec![1])]]);
+    assert!(anomaly(check_with_final_read(half, &[&[1, 2]])).contains("middle"));
 
-    // A list that forgot, one that was written over, one that doubles, one from nowhere.
-    assert!(complaint(ended(open(&[&[A(0, 1)], &[A(0, 2)]]), &[&[2]])).contains("lost"));
-    let fork = open(&[&[A(0, 1)], &[A(0, 2)], &[R(0, vec![2])]]);
-    assert!(complaint(ended(fork, &[&[1, 2]])).contains("was read as"));
-    assert!(complaint(ended(open(&[&[A(0, 1)]]), &[&[1, 1]])).contains("twice"));
-    assert!(complaint(ended(open(&[&[A(0, 1)]]), &[&[1, 2]])).contains("never asked"));
+    // // A lost append, diverging reads, a duplicated value and a value that was never appended.
+    assert!(
+        anomaly(check_with_final_read(concurrent(&[&[A(0, 1)], &[A(0, 2)]]), &[&[2]]))
+            .contains("lost")
+    );
+    let fork = concurrent(&[&[A(0, 1)], &[A(0, 2)], &[R(0, vec![2])]]);
+    assert!(anomaly(check_with_final_read(fork, &[&[1, 2]])).contains("was read as"));
+    assert!(
+        anomaly(check_with_final_read(concurrent(&[&[A(0, 1)]]), &[&[1, 1]])).contains("twice")
+    );
+    assert!(
+        anomaly(check_with_final_read(concurrent(&[&[A(0, 1)]]), &[&[1, 2]]))
+            .contains("never asked")
+    );
 
-    // What it appended itself it must read.
-    let own = open(&[&[A(0, 1), R(0, vec![])]]);
-    assert!(complaint(ended(own, &[&[1]])).contains("does not read"));
+    // // A transaction must read its own appends.
+    let own = concurrent(&[&[A(0, 1), R(0, vec![])]]);
+    assert!(anomaly(check_with_final_read(own, &[&[1]])).contains("does not read"));
 
-    // An outcome that is unknown may be either, but not half.
-    let mut unknown = open(&[&[A(0, 1), A(1, 1)]]);
+    // // A transaction with an unknown outcome may apply fully or not at all, but not partially.
+    let mut unknown = concurrent(&[&[A(0, 1), A(1, 1)]]);
     unknown[0].returned = None;
-    assert!(ended(unknown.clone(), &[&[1], &[1]]).is_ok());
-    assert!(ended(unknown.clone(), &[&[], &[]]).is_ok());
-    assert!(complaint(ended(unknown, &[&[1], &[]])).contains("lost"));
+    assert!(check_with_final_read(unknown.clone(), &[&[1], &[1]]).is_ok());
+    assert!(check_with_final_read(unknown.clone(), &[&[], &[]]).is_ok());
+    assert!(anomaly(check_with_final_read(unknown, &[&[1], &[]])).contains("lost"));
 }

@@ -1,58 +1,58 @@
-//! Members of sets and scores of sorted sets: each client has members of its own, so it knows what
-//! they must be whenever it asks.
+//! The set and sorted-set workload. Each client modifies only its own members, so it can predict
+//! the result of every read.
 
 use crate::collections::{Worker, texts};
 use crate::recorder::Outcome;
 use redis::Value;
 use std::collections::BTreeMap;
 
-/// Members that one client adds.
+/// The maximum number of members that one client adds.
 const MEMBERS_MAX: usize = 500;
 
-/// What one client knows.
+/// The state that one client expects.
 #[derive(Debug, Default)]
-pub struct Notes {
-    /// In which sets a member may be: one of them; none, if that is among them.
+pub struct MemberLog {
+    /// The possible locations of each member: a set's index, or `None` for no set.
     places: BTreeMap<String, Vec<Option<usize>>>,
-    /// Of each sorted set's score: the least that it can be, and the most.
+    /// The lower and upper bound of the client's score in each sorted set.
     scores: Vec<(i64, i64)>,
     member: String,
 }
 
-/// Adds, moves and counts until there is an end.
+/// Adds and moves members and increments scores until stopped.
 pub fn work(
     mut worker: Worker<'_>,
     sets: Option<&Vec<String>>,
     sorted: Option<&Vec<String>>,
-) -> Notes {
-    let member = worker.novelty();
-    let mut notes = Notes { member, scores: vec![(0, 0); 3], ..Notes::default() };
-    while worker.goes_on() {
+) -> MemberLog {
+    let member = worker.unique_value();
+    let mut notes = MemberLog { member, scores: vec![(0, 0); 3], ..MemberLog::default() };
+    while worker.is_running() {
         match (sets, sorted) {
-            (Some(sets), Some(_)) if worker.dice.one_in(2) => {
-                one_of_sets(&mut worker, sets, &mut notes)
+            (Some(sets), Some(_)) if worker.rng.one_in(2) => {
+                run_set_op(&mut worker, sets, &mut notes)
             }
-            (_, Some(sorted)) => count(&mut worker, sorted, &mut notes),
-            (Some(sets), None) => one_of_sets(&mut worker, sets, &mut notes),
+            (_, Some(sorted)) => run_score_op(&mut worker, sorted, &mut notes),
+            (Some(sets), None) => run_set_op(&mut worker, sets, &mut notes),
             (None, None) => break,
         }
     }
     notes
 }
 
-/// Adds a member, or asks for one that is there, moves it or takes it away.
-fn one_of_sets(worker: &mut Worker<'_>, sets: &[String], notes: &mut Notes) {
-    let at = worker.dice.below(sets.len());
+/// Adds a new member, or checks, moves or removes a member whose location is known.
+fn run_set_op(worker: &mut Worker<'_>, sets: &[String], notes: &mut MemberLog) {
+    let at = worker.rng.below(sets.len());
     let sure: Vec<String> = notes
         .places
         .iter()
         .filter(|(_, places)| places.len() == 1)
         .map(|(member, _)| member.clone())
         .collect();
-    if notes.places.len() < MEMBERS_MAX && worker.dice.one_in(3) || sure.is_empty() {
-        let member = worker.novelty();
+    if notes.places.len() < MEMBERS_MAX && worker.rng.one_in(3) || sure.is_empty() {
+        let member = worker.unique_value();
         let line = format!("SADD {} {member}", sets[at]);
-        let places = match worker.ask(&line) {
+        let places = match worker.request(&line) {
             Outcome::Answered(Value::Int(1)) => vec![Some(at)],
             Outcome::Answered(other) => panic!("{line} was answered with {other:?}"),
             Outcome::Unknown => vec![Some(at), None],
@@ -61,34 +61,34 @@ fn one_of_sets(worker: &mut Worker<'_>, sets: &[String], notes: &mut Notes) {
         notes.places.insert(member, places);
         return;
     }
-    let member = worker.dice.pick(&sure).clone();
+    let member = worker.rng.pick(&sure).clone();
     let is = notes.places[&member][0];
-    let (line, expected, then) = match (is, worker.dice.below(6)) {
+    let (line, expected, then) = match (is, worker.rng.below(6)) {
         (Some(from), 0..3) if from != at => {
             (format!("SMOVE {} {} {member}", sets[from], sets[at]), true, Some(at))
         }
         (Some(from), 3) => (format!("SREM {} {member}", sets[from]), true, None),
         _ => (format!("SISMEMBER {} {member}", sets[at]), is == Some(at), is),
     };
-    let places = match worker.ask(&line) {
+    let places = match worker.request(&line) {
         Outcome::Answered(Value::Int(answer)) if answer == i64::from(expected) => vec![then],
         Outcome::Answered(other) => panic!("{line} was answered with {other:?}"),
-        // It is not touched again: what is under way may happen later.
+        // // The request may still take effect later, so the client never uses this member again.
         Outcome::Unknown if then != is => vec![is, then],
         Outcome::Refused | Outcome::Unknown => vec![is],
     };
     notes.places.insert(member, places);
 }
 
-/// Adds one to a score, or asks for it.
-fn count(worker: &mut Worker<'_>, sorted: &[String], notes: &mut Notes) {
-    let at = worker.dice.below(sorted.len());
+/// Increments or reads the client's score in a random sorted set.
+fn run_score_op(worker: &mut Worker<'_>, sorted: &[String], notes: &mut MemberLog) {
+    let at = worker.rng.below(sorted.len());
     let (key, member) = (&sorted[at], &notes.member);
     let (least, most) = &mut notes.scores[at];
-    let adds = worker.dice.one_in(2);
+    let adds = worker.rng.one_in(2);
     let line =
         if adds { format!("ZINCRBY {key} 1 {member}") } else { format!("ZSCORE {key} {member}") };
-    match worker.ask(&line) {
+    match worker.request(&line) {
         Outcome::Answered(reply) => {
             let score = texts(&reply).first().map_or(0, |score| score.parse().expect("a score"));
             *least += i64::from(adds);
@@ -101,13 +101,16 @@ fn count(worker: &mut Worker<'_>, sorted: &[String], notes: &mut Notes) {
     }
 }
 
-/// Compares what the clients know with what is there.
-pub fn judge(client: &mut Worker<'_>, sets: &[String], sorted: &[String], notes: &[Notes]) {
+/// Checks the clients' expected state against the stored sets and scores.
+pub fn check(client: &mut Worker<'_>, sets: &[String], sorted: &[String], notes: &[MemberLog]) {
     if notes.iter().any(|notes| !notes.places.is_empty()) {
         let mut found: BTreeMap<String, Vec<usize>> = BTreeMap::new();
         for (at, set) in sets.iter().enumerate() {
-            let members = texts(&client.insist(&format!("SMEMBERS {set}")));
-            assert_eq!(client.insist(&format!("SCARD {set}")), Value::Int(members.len() as i64));
+            let members = texts(&client.request_with_retry(&format!("SMEMBERS {set}")));
+            assert_eq!(
+                client.request_with_retry(&format!("SCARD {set}")),
+                Value::Int(members.len() as i64)
+            );
             members.into_iter().for_each(|member| found.entry(member).or_default().push(at));
         }
         for (member, places) in notes.iter().flat_map(|notes| &notes.places) {
@@ -123,7 +126,8 @@ pub fn judge(client: &mut Worker<'_>, sets: &[String], sorted: &[String], notes:
     for notes in notes {
         for (key, (least, most)) in sorted.iter().zip(&notes.scores) {
             if *most > 0 {
-                let score = texts(&client.insist(&format!("ZSCORE {key} {}", notes.member)));
+                let score =
+                    texts(&client.request_with_retry(&format!("ZSCORE {key} {}", notes.member)));
                 let score = score.first().map_or(0, |score| score.parse().expect("a score"));
                 assert!((*least..=*most).contains(&score), "{key}: {score}, not {least} to {most}");
             }

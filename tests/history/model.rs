@@ -1,10 +1,11 @@
-//! What one server with one thread would do: the specification both checkers judge by.
+//! The sequential specification for both linearizability checkers: a model of a single-threaded
+//! server.
 
 use crate::blocking::{QueueOp, Queues};
 use stateright::semantics::SequentialSpec;
 use std::collections::BTreeMap;
 
-/// A key, as an index into the names that a recording gives its keys.
+/// A key, as an index into a recording's key names.
 pub type Key = usize;
 
 /// A command, or a transaction of commands.
@@ -20,8 +21,9 @@ pub enum Op {
     Rename(Key, Key),
     /// A command on lists, sorted sets or streams.
     Queue(QueueOp),
-    /// `MULTI`, the body, `EXEC`, after the watched keys were found to hold these values. Values
-    /// are unique in a recording, so a key that holds the same value was not changed.
+    /// A `MULTI`/`EXEC` transaction that runs `body` if the watched keys still hold the values read
+    /// earlier. Values are unique within a recording, so an equal value means that the key is
+    /// unchanged.
     Exec {
         watched: Vec<(Key, Option<i64>)>,
         body: Vec<Op>,
@@ -35,16 +37,16 @@ pub enum Ret {
     Int(i64),
     Value(Option<i64>),
     Values(Vec<Option<i64>>),
-    /// RENAME of a key that is not there.
+    /// The error from a `RENAME` of a missing key.
     NoSuchKey,
-    /// EXEC whose watched keys had changed.
+    /// The reply to an `EXEC` whose watched keys changed.
     Aborted,
-    /// What EXEC answers: a reply for each command of the body.
+    /// The reply to a successful `EXEC`, with one element per command.
     Each(Vec<Ret>),
 }
 
 impl Op {
-    /// Every key that it names.
+    /// Returns all keys that the operation uses.
     pub fn keys(&self) -> Vec<Key> {
         match self {
             Op::Get(key) | Op::Set(key, _) | Op::Incr(key) => vec![*key],
@@ -59,17 +61,18 @@ impl Op {
         }
     }
 
-    /// Whether it leaves everything as it was: without a reply it says nothing at all.
-    pub fn only_reads(&self) -> bool {
+    /// Returns whether the operation is read-only. A read without a reply places no constraint on
+    /// the history.
+    pub fn is_read_only(&self) -> bool {
         match self {
             Op::Get(_) | Op::Mget(_) => true,
-            Op::Exec { body, .. } => body.iter().all(Op::only_reads),
+            Op::Exec { body, .. } => body.iter().all(Op::is_read_only),
             _ => false,
         }
     }
 }
 
-/// The keys that are there.
+/// The model's state: the string values and the queues.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Store(BTreeMap<Key, i64>, Queues);
 
@@ -130,8 +133,8 @@ impl SequentialSpec for Store {
     }
 
     fn is_valid_step(&mut self, op: &Op, ret: &Ret) -> bool {
-        // A watched key may have changed and changed back, or its partition a new leader: EXEC may
-        // abort whenever it was asked to watch, as long as it then does nothing.
+        // // An `EXEC` with watched keys may always abort, provided that it has no effect. A key
+        // may have been changed and restored, or its partition may have a new leader.
         if let (Op::Exec { watched, .. }, Ret::Aborted) = (op, ret)
             && !watched.is_empty()
         {

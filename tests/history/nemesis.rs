@@ -1,39 +1,42 @@
-//! A nemesis kills, pauses and cuts off nodes and stalls single connections, two faults at a time, by a
-//! seeded schedule while clients go on. The checkers judge what the clients saw.
+//! Fault injection tests. While clients run, a nemesis kills, pauses and isolates nodes and stalls
+//! individual connections, two faults at a time. The checkers then verify the clients' histories.
 //!
-//! `QUORATE_FAULT_SECONDS` says how long each test does so, `QUORATE_FAULT_SEED` where its dice
-//! begin. The schedule is printed; it is the same for the same seed, what meets it is not.
-//! With `QUORATE_FAULT_TLS` set, all of them have TLS on every port and a user with rules.
+//! The fault schedule is printed. A seed reproduces the schedule, but not its interleaving with
+//! client requests.
+//!
+//! - `QUORATE_FAULT_SECONDS` sets the duration of each test.
+//! - `QUORATE_FAULT_SEED` sets the seed.
+//! - `QUORATE_FAULT_TLS`, if set, enables TLS on every port and a user with ACL rules.
 
-use crate::appends::judged;
+use crate::appends::run_and_check;
 use crate::checker::assert_linearizable;
-use crate::dice::Dice;
 use crate::harness::network::Connection;
 use crate::harness::{
-    Client, Cluster, PATIENCE, Protocol, REPLICATED, StopAtEnd, eventually, http,
+    Client, Cluster, Protocol, REPLICATED, StopOnDrop, TIMEOUT, eventually, http,
 };
-use crate::recorder::{Habits, Outcome, Recording, outcome};
-use crate::registers::{record, unknown};
+use crate::recorder::{Outcome, Recording, WorkloadOptions, outcome};
+use crate::registers::{count_unknown, record};
+use crate::rng::SeededRng;
 use redis::Value;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// How long each test goes on.
+/// Returns how long each test injects faults.
 fn duration() -> Duration {
-    Duration::from_secs(number("QUORATE_FAULT_SECONDS").unwrap_or(12))
+    Duration::from_secs(env_number("QUORATE_FAULT_SECONDS").unwrap_or(12))
 }
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name}={text}")))
 }
 
-/// A fault that lasts until it is ended.
+/// A fault that stays active until the nemesis ends it.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Kill(u16),
     KillAll,
     Pause(u16),
-    /// Cuts a node off. With `reset`, the held bytes are lost.
+    /// Isolates a node from its peers. With `reset`, the bytes buffered during the fault are lost.
     Isolate {
         node: u16,
         reset: bool,
@@ -53,19 +56,18 @@ enum Fault {
 }
 
 impl Fault {
-    fn draw(dice: &mut Dice) -> Fault {
-        let from = 1 + dice.below(3) as u16;
-        let to = (from + dice.below(2) as u16) % 3 + 1;
-        match dice.below(12) {
+    fn random(rng: &mut SeededRng) -> Fault {
+        let from = 1 + rng.below(3) as u16;
+        let to = (from + rng.below(2) as u16) % 3 + 1;
+        match rng.below(12) {
             0..3 => Fault::Kill(from),
             3 => Fault::KillAll,
             4 | 5 => Fault::Pause(from),
-            6 => Fault::Isolate { node: from, reset: dice.one_in(2) },
+            6 => Fault::Isolate { node: from, reset: rng.one_in(2) },
             7 => Fault::Cut { from, to },
             _ => {
-                let connection =
-                    if dice.one_in(3) { Connection::Control } else { Connection::Data };
-                Fault::Stall { from, to, connection, both_ways: dice.one_in(2) }
+                let connection = if rng.one_in(3) { Connection::Control } else { Connection::Data };
+                Fault::Stall { from, to, connection, both_ways: rng.one_in(2) }
             }
         }
     }
@@ -76,7 +78,7 @@ impl Fault {
             || matches!(self, Fault::KillAll)
     }
 
-    /// Begins the fault if `is_on`, and ends it otherwise.
+    /// Starts the fault if `is_on`, and ends it otherwise.
     fn set(self, cluster: &mut Cluster, is_on: bool) {
         match self {
             Fault::Kill(id) if is_on => cluster.kill(id),
@@ -109,45 +111,47 @@ impl Fault {
     }
 }
 
-/// The faults of a test, in overlapping pairs.
+/// A fault injector that runs faults in overlapping pairs.
 pub struct Nemesis {
-    dice: Dice,
+    rng: SeededRng,
     begun: Instant,
 }
 
 impl Nemesis {
-    /// The same faults each time, but others for each test.
+    /// Creates a nemesis whose schedule is determined by the seed and the test number `of_test`.
     pub fn new(of_test: u64) -> Nemesis {
-        let seed = number("QUORATE_FAULT_SEED").unwrap_or(1);
+        let seed = env_number("QUORATE_FAULT_SEED").unwrap_or(1);
         println!("QUORATE_FAULT_SEED={seed}");
-        Nemesis { dice: Dice::new(seed * 1_000 + of_test), begun: Instant::now() }
+        Nemesis { rng: SeededRng::new(seed * 1_000 + of_test), begun: Instant::now() }
     }
 
-    /// Whether there is time for another one.
-    pub fn goes_on(&self) -> bool {
+    /// Returns whether there is time left for more faults.
+    pub fn has_time_left(&self) -> bool {
         self.begun.elapsed() < duration()
     }
 
-    /// A time between a moment and longer than peers put up with silence.
-    fn rest(&mut self, most: usize) -> Duration {
-        let most = if self.dice.one_in(2) { most / 4 } else { most };
-        Duration::from_millis(20 + self.dice.below(most) as u64)
+    /// Returns a random delay from 20 ms to about `most` ms. The longest delays exceed the peer
+    /// timeout.
+    fn random_delay(&mut self, most: usize) -> Duration {
+        let most = if self.rng.one_in(2) { most / 4 } else { most };
+        Duration::from_millis(20 + self.rng.below(most) as u64)
     }
 
-    fn tell(&self, what: &str) {
+    fn log(&self, what: &str) {
         println!("{:>7.3} s: {what}", self.begun.elapsed().as_secs_f64());
     }
 
-    /// Begins two faults one after the other, and ends them in either order.
-    pub fn strike(&mut self, cluster: &mut Cluster) {
+    /// Starts two faults in sequence, then ends them in random order.
+    pub fn inject_faults(&mut self, cluster: &mut Cluster) {
         let [first, second] = loop {
-            let pair = [(); 2].map(|()| Fault::draw(&mut self.dice));
+            let pair = [(); 2].map(|()| Fault::random(&mut self.rng));
             if !cluster.ids().any(|id| pair.iter().all(|fault| fault.stops(id))) {
                 break pair;
             }
         };
-        let [early, late] = if self.dice.one_in(2) { [first, second] } else { [second, first] };
-        // The fault, whether it begins, and the longest time until the next step in ms.
+        let [early, late] = if self.rng.one_in(2) { [first, second] } else { [second, first] };
+        // // Each step holds the fault, whether to start it, and the maximum delay until the next
+        // step in ms.
         let steps = [
             (first, true, 800),
             (second, true, 3_500),
@@ -155,101 +159,112 @@ impl Nemesis {
             (late, false, 1_500),
         ];
         for (fault, is_on, most) in steps {
-            self.tell(&format!("{} {fault:?}", if is_on { "begin" } else { "end" }));
+            self.log(&format!("{} {fault:?}", if is_on { "begin" } else { "end" }));
             fault.set(cluster, is_on);
-            std::thread::sleep(self.rest(most));
+            std::thread::sleep(self.random_delay(most));
         }
     }
 
-    /// Everybody is back.
-    pub fn rest_in_peace(&self, cluster: &mut Cluster) {
-        self.tell("peace");
+    /// Heals the network and restarts all stopped nodes.
+    pub fn heal(&self, cluster: &mut Cluster) {
+        self.log("peace");
         cluster.network().heal();
         cluster.start_all();
     }
 }
 
 #[test]
-fn registers_are_strictly_serialisable_whatever_happens() {
+fn registers_are_strictly_serialisable_under_faults() {
     let mut cluster = Cluster::start_networked();
     let mut nemesis = Nemesis::new(1);
     let mut round = 0;
-    while nemesis.goes_on() {
+    while nemesis.has_time_left() {
         round += 1;
         let recording = Recording::new(cluster.keys_everywhere(&format!("nemesis:{round}"), 2));
-        let habits = Habits { calls: usize::MAX, rest: 20_000, ..Habits::of(&cluster) };
+        let options = WorkloadOptions {
+            calls: usize::MAX,
+            max_pause_us: 20_000,
+            ..WorkloadOptions::of(&cluster)
+        };
         let nodes = [1, 2, 3, 1, 2, 3];
-        let history = record(&mut cluster, &recording, &nodes, round, habits, |cluster| {
+        let history = record(&mut cluster, &recording, &nodes, round, options, |cluster| {
             for _ in 0..2 {
-                nemesis.strike(cluster);
+                nemesis.inject_faults(cluster);
             }
-            nemesis.rest_in_peace(cluster);
-            recording.more(60);
+            nemesis.heal(cluster);
+            recording.wait_for_replies(60);
             recording.stop();
         });
-        println!("{} calls, {} unknown", history.len(), unknown(&history));
+        println!("{} calls, {} unknown", history.len(), count_unknown(&history));
         assert_linearizable(&format!("round {round}"), &history);
     }
-    cluster.wait_at_rest();
+    cluster.wait_idle();
 }
 
 #[test]
-fn lists_show_no_cycle_whatever_happens() {
-    lists_show_no_cycle(Cluster::start_networked(), 2);
+fn lists_have_no_cycle_under_faults() {
+    check_lists_under_faults(Cluster::start_networked(), 2);
 }
 
 #[test]
-fn lists_show_no_cycle_under_tls_and_rules() {
-    lists_show_no_cycle(Cluster::start_behind_network(3, REPLICATED, true), 17);
+fn lists_have_no_cycle_with_tls_and_acls() {
+    check_lists_under_faults(Cluster::start_behind_network(3, REPLICATED, true), 17);
 }
 
-fn lists_show_no_cycle(mut cluster: Cluster, of_test: u64) {
+fn check_lists_under_faults(mut cluster: Cluster, of_test: u64) {
     let names = cluster.keys_everywhere("list", 2);
-    judged(&mut cluster, &names, |cluster, book| {
+    run_and_check(&mut cluster, &names, |cluster, workload| {
         let mut nemesis = Nemesis::new(of_test);
-        while nemesis.goes_on() {
-            nemesis.strike(cluster);
+        while nemesis.has_time_left() {
+            nemesis.inject_faults(cluster);
         }
-        nemesis.rest_in_peace(cluster);
-        book.more(100);
+        nemesis.heal(cluster);
+        workload.wait_for_replies(100);
     });
-    cluster.wait_at_rest();
+    cluster.wait_idle();
 }
 
 #[test]
-fn scripts_show_no_cycle_whatever_happens() {
+fn scripts_have_no_cycle_under_faults() {
     let mut cluster = Cluster::start_networked();
     let names = cluster.keys_everywhere("list", 2);
-    judged(&mut cluster, &names, |cluster, book| {
-        // Lists that are long are not sent to the node that runs the script.
-        (0..30).for_each(|_| book.more(100));
-        book.use_scripts();
+    run_and_check(&mut cluster, &names, |cluster, workload| {
+        // // Grow the lists first, to cover large values, which the script's node reads from its
+        // own replica instead of receiving them from the leader.
+        (0..30).for_each(|_| workload.wait_for_replies(100));
+        workload.use_scripts();
         let mut nemesis = Nemesis::new(15);
-        while nemesis.goes_on() {
-            nemesis.strike(cluster);
+        while nemesis.has_time_left() {
+            nemesis.inject_faults(cluster);
         }
-        nemesis.rest_in_peace(cluster);
-        book.more(100);
+        nemesis.heal(cluster);
+        workload.wait_for_replies(100);
     });
-    cluster.wait_at_rest();
+    cluster.wait_idle();
 }
 
 const ACCOUNTS: usize = 2;
 const START: i64 = 1_000;
 
-/// A client that moves money, every second time under WATCH, until stopped.
-fn teller(port: u16, accounts: &[String], mut dice: Dice, stop: &AtomicBool, moved: &AtomicU64) {
+/// Transfers money until stopped. About half of the transfers use `WATCH`.
+fn teller(
+    port: u16,
+    accounts: &[String],
+    mut rng: SeededRng,
+    stop: &AtomicBool,
+    moved: &AtomicU64,
+) {
     let mut connection: Option<Client> = None;
     let places: Vec<usize> = (0..accounts.len()).collect();
     while !stop.load(Ordering::Relaxed) {
         let Some(client) = connected(&mut connection, port) else { continue };
-        let pair = dice.some(&places, 2);
+        let pair = rng.sample(&places, 2);
         let (from, to) = (&accounts[pair[0]], &accounts[pair[1]]);
-        let amount = 1 + dice.below(20) as i64;
-        match transfer(client, from, to, amount, dice.one_in(2)) {
+        let amount = 1 + rng.below(20) as i64;
+        match transfer(client, from, to, amount, rng.one_in(2)) {
             Some(true) => drop(moved.fetch_add(1, Ordering::Relaxed)),
             Some(false) => {}
-            // The connection may be gone, or half in a transaction.
+            // // Reconnect, because the connection may be broken or still inside `MULTI`.
             None => connection = None,
         }
     }
@@ -265,11 +280,12 @@ fn connected(connection: &mut Option<Client>, port: u16) -> Option<&mut Client> 
     connection.as_mut()
 }
 
-/// Whether the money was moved; `None` when that is not known.
+/// Attempts one transfer and returns whether it committed, or `None` if a request was rejected or
+/// had an unknown outcome.
 fn transfer(client: &mut Client, from: &str, to: &str, amount: i64, watch: bool) -> Option<bool> {
     let mut answered = |line: String| {
         let words: Vec<&str> = line.split(' ').collect();
-        match outcome(&line, client.ask(&words)) {
+        match outcome(&line, client.query(&words)) {
             Outcome::Answered(value) => Some(value),
             Outcome::Refused | Outcome::Unknown => None,
         }
@@ -290,18 +306,18 @@ fn transfer(client: &mut Client, from: &str, to: &str, amount: i64, watch: bool)
 }
 
 #[test]
-fn money_is_neither_made_nor_lost_whatever_happens() {
+fn total_balance_is_preserved_under_faults() {
     let mut cluster = Cluster::start_networked();
     let accounts = cluster.keys_everywhere("account", ACCOUNTS);
     let sum = START * accounts.len() as i64;
     cluster.connect(1).mset_all(&accounts, &START.to_string()).expect("accounts");
     let (stop, moved, audits) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
     std::thread::scope(|scope| {
-        let at_end = StopAtEnd(&stop);
+        let at_end = StopOnDrop(&stop);
         let (accounts, stop, moved, audits) = (&accounts, &stop, &moved, &audits);
         for n in 0..6u16 {
             let port = cluster.ports(n % 3 + 1).client;
-            scope.spawn(move || teller(port, accounts, Dice::new(n.into()), stop, moved));
+            scope.spawn(move || teller(port, accounts, SeededRng::new(n.into()), stop, moved));
         }
         let auditors: Vec<_> = cluster
             .ids()
@@ -328,12 +344,12 @@ fn money_is_neither_made_nor_lost_whatever_happens() {
             .collect();
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             let mut nemesis = Nemesis::new(3);
-            while nemesis.goes_on() {
-                nemesis.strike(&mut cluster);
+            while nemesis.has_time_left() {
+                nemesis.inject_faults(&mut cluster);
             }
-            nemesis.rest_in_peace(&mut cluster);
+            nemesis.heal(&mut cluster);
             let before = moved.load(Ordering::Relaxed);
-            eventually("transfers go on", PATIENCE, || {
+            eventually("transfers go on", TIMEOUT, || {
                 (moved.load(Ordering::Relaxed) > before + 50).then_some(())
             });
         }));
@@ -350,18 +366,19 @@ fn money_is_neither_made_nor_lost_whatever_happens() {
             held.iter().flatten().map(|held| held.parse::<i64>().expect("a number")).sum();
         assert_eq!(held, sum, "node {id}");
     }
-    cluster.wait_at_rest();
+    cluster.wait_idle();
 }
 
-/// Counts up pairs of keys of its own, all in one pipeline, until stopped. Each pair has another step,
-/// so a reply that is meant for another transaction is noticed.
+/// Increments pairs of private keys until stopped, with one transaction per pair and all
+/// transactions in one pipeline. Each pair has a different increment, which exposes a reply
+/// delivered to the wrong transaction.
 fn counter(port: u16, keys: &[String], stop: &AtomicBool, counted: &AtomicU64) {
     let lines = keys.chunks(2).zip(1..).flat_map(|(pair, step)| {
         let add = |key| format!("INCRBY {key} {step}");
         ["MULTI".into(), add(&pair[0]), add(&pair[1]), "EXEC".into()]
     });
     let (lines, mut connection): (Vec<String>, _) = (lines.collect(), None);
-    // How often each pair was counted at least, and at most.
+    // // The lower and upper bound on the number of increments of each pair.
     let mut bounds = vec![(0_i64, 0_i64); keys.len() / 2];
     while !stop.load(Ordering::Relaxed) {
         let Some(client) = connected(&mut connection, port) else { continue };
@@ -394,31 +411,31 @@ fn counter(port: u16, keys: &[String], stop: &AtomicBool, counted: &AtomicU64) {
 }
 
 #[test]
-fn bundled_transactions_count_once_whatever_happens() {
+fn batched_transactions_apply_once_under_faults() {
     let mut cluster = Cluster::start_networked();
     let (stop, counted) = (&AtomicBool::new(false), &AtomicU64::new(0));
     let keys: Vec<String> = (0..360).map(|n| format!("count:{n}")).collect();
     std::thread::scope(|scope| {
-        let _stop = StopAtEnd(stop);
+        let _stop = StopOnDrop(stop);
         for (own, n) in keys.chunks(60).zip(0..) {
             let port = cluster.ports(n % 3 + 1).client;
             scope.spawn(move || counter(port, own, stop, counted));
         }
         let mut nemesis = Nemesis::new(18);
-        while nemesis.goes_on() {
-            nemesis.strike(&mut cluster);
+        while nemesis.has_time_left() {
+            nemesis.inject_faults(&mut cluster);
         }
-        nemesis.rest_in_peace(&mut cluster);
-        eventually("transactions are bundled", PATIENCE, || {
+        nemesis.heal(&mut cluster);
+        eventually("transactions are bundled", TIMEOUT, || {
             let (_, metrics) = http(cluster.ports(1).http, "/metrics")?;
             let count = metrics
                 .lines()
                 .find_map(|line| line.strip_prefix("quorate_transactions_bundled_total "))?;
             (count != "0").then_some(())
         });
-        let held = eventually("all are read", PATIENCE, || cluster.connect(2).mget(&keys).ok());
+        let held = eventually("all are read", TIMEOUT, || cluster.connect(2).mget(&keys).ok());
         assert!(held.chunks(2).all(|pair| pair[0] == pair[1]), "{held:?}");
     });
     println!("{counted:?} transactions");
-    cluster.wait_at_rest();
+    cluster.wait_idle();
 }

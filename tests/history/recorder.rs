@@ -1,80 +1,82 @@
-//! Clients that write down what they asked, when, and what they were told.
+//! Clients that record their requests and replies, with logical timestamps.
 
 use crate::blocking::{Kind, QueueOp};
 use crate::checker::Call;
-use crate::dice::Dice;
-use crate::harness::{Client, Cluster, PATIENCE, Protocol, eventually, show};
+use crate::harness::{Client, Cluster, Protocol, TIMEOUT, eventually, show};
 use crate::model::{Key, Op, Ret};
+use crate::rng::SeededRng;
 use redis::{RedisResult, Value};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Refusals: what was asked did not happen and will not. A history leaves them out, so that a
-/// refusal of something that happened after all makes it impossible.
+/// Error codes that guarantee that a request did not and will not take effect. Rejected requests
+/// are left out of the history, so the check fails if one is seen to take effect.
 const REFUSALS: [&str; 3] = ["CLUSTERDOWN", "TRYAGAIN", "LOADING"];
 
-/// How long a client waits after a refusal before it asks something else.
+/// The delay between a rejected request and the next request.
 const BACKOFF: Duration = Duration::from_millis(5);
 
-/// What became of something that was asked.
+/// The outcome of a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
     Answered(Value),
-    /// It did not happen.
+    /// The request did not take effect.
     Refused,
-    /// It may have happened.
+    /// The request may have taken effect.
     Unknown,
 }
 
-/// Reads a reply as what it says about the command.
+/// Classifies a reply as successful, rejected or unknown.
 ///
 /// # Panics
-/// When it is an error that no fault excuses.
+///
+/// Panics on an error that an injected fault cannot explain.
 #[track_caller]
-pub fn outcome(asked: &str, reply: RedisResult<Value>) -> Outcome {
+pub fn outcome(request: &str, reply: RedisResult<Value>) -> Outcome {
     match reply {
         Ok(value) => Outcome::Answered(value),
         Err(error) => match error.code() {
             Some(code) if REFUSALS.contains(&code) => Outcome::Refused,
             Some("UNKNOWN") | None => Outcome::Unknown,
-            Some(_) => panic!("{asked}: {}", show(&Err(error))),
+            Some(_) => panic!("{request}: {}", show(&Err(error))),
         },
     }
 }
 
-/// A history while it is made.
+/// The state shared by all clients while a history is recorded.
 pub struct Recording {
     names: Vec<String>,
-    /// Gives every call and return a moment of its own. A call's is drawn before it is sent and a
-    /// return's after it came, so what the history says of order is true.
+    /// The logical clock that gives each call and return a unique time. Clients read it before
+    /// sending a request and after receiving the reply, so the recorded order is consistent with
+    /// real time.
     clock: AtomicU64,
     clients: AtomicU64,
     values: AtomicI64,
-    /// Calls that were answered.
+    /// The number of calls that got a reply.
     pub answered: AtomicU64,
     stop: AtomicBool,
 }
 
 impl Recording {
-    /// A recording over these keys.
+    /// Creates a recording for the given key names.
     pub fn new(names: Vec<String>) -> Recording {
         Recording {
             names,
             clock: AtomicU64::new(1),
             clients: AtomicU64::new(1),
-            // INCRs of different values should not meet.
+            // // Keep values far apart, so that `INCR` cannot turn one into another.
             values: AtomicI64::new(1_000),
             answered: AtomicU64::new(0),
             stop: AtomicBool::new(false),
         }
     }
 
-    /// All keys.
+    /// Returns all keys.
     pub fn keys(&self) -> Vec<Key> {
         (0..self.names.len()).collect()
     }
 
-    /// A value that was not used before and that no INCR will reach.
+    /// Returns an unused value that `INCR` cannot reach from an earlier value.
     pub fn value(&self) -> i64 {
         self.values.fetch_add(100_000, Ordering::Relaxed)
     }
@@ -83,27 +85,27 @@ impl Recording {
         self.clock.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// Lets every client end after what it is at.
+    /// Stops every client after its current operation.
     pub fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Whether clients are to go on.
-    pub fn goes_on(&self) -> bool {
+    /// Returns whether clients should keep running.
+    pub fn is_running(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
     }
 
-    /// Waits until so many more calls were answered.
+    /// Waits until `calls` more calls have a reply, or the recording is stopped.
     #[track_caller]
-    pub fn more(&self, calls: u64) {
+    pub fn wait_for_replies(&self, calls: u64) {
         let before = self.answered.load(Ordering::Relaxed);
-        eventually(&format!("{calls} more calls are answered"), PATIENCE, || {
-            (self.answered.load(Ordering::Relaxed) >= before + calls || !self.goes_on())
+        eventually(&format!("{calls} more calls are answered"), TIMEOUT, || {
+            (self.answered.load(Ordering::Relaxed) >= before + calls || !self.is_running())
                 .then_some(())
         });
     }
 
-    /// A client of one node.
+    /// Creates a client for `node`.
     pub fn client<'a>(&'a self, cluster: &Cluster, node: u16) -> Recorder<'a> {
         Recorder {
             recording: self,
@@ -115,8 +117,9 @@ impl Recording {
         }
     }
 
-    /// The words of a command; what a transaction holds is sent by [`Recorder::run`].
-    fn words(&self, op: &Op) -> Vec<String> {
+    /// Returns the command for `op`. For a transaction this is only `EXEC`; [`Recorder::run`] sends
+    /// the body.
+    fn command(&self, op: &Op) -> Vec<String> {
         let name = |key: &Key| self.names[*key].clone();
         let mut words = Vec::new();
         let mut line = |command: &str, rest: Vec<String>| {
@@ -135,73 +138,76 @@ impl Recording {
             Op::Mset(all) => line("MSET", pairs(all)),
             Op::Msetnx(all) => line("MSETNX", pairs(all)),
             Op::Rename(from, to) => line("RENAME", vec![name(from), name(to)]),
-            Op::Queue(op) => return op.words(&self.names),
+            Op::Queue(op) => return op.arguments(&self.names),
             Op::Exec { .. } => line("EXEC", Vec::new()),
         }
         words
     }
 }
 
-/// A client that keeps a record.
+/// A client that records its calls.
 pub struct Recorder<'a> {
     recording: &'a Recording,
     port: u16,
     id: u64,
     connection: Option<Client>,
-    /// A write of it had an unknown outcome, and nothing was answered since.
+    /// Whether a write had an unknown outcome and the client has not yet confirmed that all keys
+    /// are readable.
     in_doubt: bool,
-    /// What it asked so far.
+    /// The calls recorded so far.
     pub calls: Vec<Call>,
 }
 
 impl Recorder<'_> {
-    /// Asks, waits, writes down; the reply, if one came. After a write of unknown outcome it writes only
-    /// once all keys can be read again: each such write doubles what a checker has to think of.
+    /// Runs and records `op`, and returns its reply if there is one.
+    ///
+    /// After a write with an unknown outcome, the client skips further writes until it can read all
+    /// keys again, because each such write doubles the checker's search space.
     pub fn run(&mut self, op: Op) -> Option<Ret> {
-        if self.in_doubt && !op.only_reads() {
+        if self.in_doubt && !op.is_read_only() {
             self.run(Op::Mget(self.recording.keys()))?;
             self.in_doubt = false;
         }
         let mut client = self.connected()?;
         if let Op::Exec { body, .. } = &op {
-            // Until EXEC nothing of it can happen.
+            // // Queued commands have no effect before `EXEC`, so a failure here is not recorded.
             let queued = std::iter::once(vec!["MULTI".to_owned()])
-                .chain(body.iter().map(|op| self.recording.words(op)))
-                .try_for_each(|words| match outcome(&words.join(" "), client.ask(&words)) {
+                .chain(body.iter().map(|op| self.recording.command(op)))
+                .try_for_each(|words| match outcome(&words.join(" "), client.query(&words)) {
                     Outcome::Answered(_) => Some(()),
                     _ => None,
                 });
             if queued.is_none() {
-                // The connection goes, and what was queued and watched with it.
+                // // Dropping the connection discards its queued commands and watched keys.
                 self.pause();
                 return None;
             }
         }
-        let words = self.recording.words(&op);
+        let words = self.recording.command(&op);
         let called = self.recording.now();
-        let reply = client.ask(&words);
+        let reply = client.query(&words);
         let returned = self.recording.now();
         if let (Op::Rename(..), Err(error)) = (&op, &reply)
             && error.detail().is_some_and(|detail| detail.contains("no such key"))
         {
             self.connection = Some(client);
-            return Some(self.note(op, called, returned, Ret::NoSuchKey));
+            return Some(self.record_reply(op, called, returned, Ret::NoSuchKey));
         }
-        // A connection that broke has no code; one that did not is used again.
+        // // Reuse the connection unless it broke, which shows as an error without a code.
         if reply.is_ok() || reply.as_ref().is_err_and(|error| error.code().is_some()) {
             self.connection = Some(client);
         }
         match outcome(&format!("{op:?}"), reply) {
             Outcome::Answered(value) => {
                 let ret = read(&op, &value);
-                Some(self.note(op, called, returned, ret))
+                Some(self.record_reply(op, called, returned, ret))
             }
             Outcome::Refused => {
                 self.pause();
                 None
             }
             Outcome::Unknown => {
-                if !op.only_reads() {
+                if !op.is_read_only() {
                     self.in_doubt = true;
                     self.calls.push(Call { client: self.id, op, called, returned: None });
                 }
@@ -212,12 +218,12 @@ impl Recorder<'_> {
         }
     }
 
-    /// Begins to watch; whether that was granted.
+    /// Sends `WATCH` for `keys` and returns whether it succeeded.
     pub fn watch(&mut self, keys: &[Key]) -> bool {
         let Some(mut client) = self.connected() else { return false };
         let mut words = vec!["WATCH".to_owned()];
         words.extend(keys.iter().map(|key| self.recording.names[*key].clone()));
-        let granted = outcome("WATCH", client.ask(&words)) == Outcome::Answered(Value::Okay);
+        let granted = outcome("WATCH", client.query(&words)) == Outcome::Answered(Value::Okay);
         if granted {
             self.connection = Some(client);
         }
@@ -238,7 +244,7 @@ impl Recorder<'_> {
         std::thread::sleep(BACKOFF);
     }
 
-    fn note(&mut self, op: Op, called: u64, returned: u64, ret: Ret) -> Ret {
+    fn record_reply(&mut self, op: Op, called: u64, returned: u64, ret: Ret) -> Ret {
         self.recording.answered.fetch_add(1, Ordering::Relaxed);
         let returned = Some((returned, ret.clone()));
         self.calls.push(Call { client: self.id, op, called, returned });
@@ -246,7 +252,7 @@ impl Recorder<'_> {
     }
 }
 
-/// A reply in the model's terms.
+/// Converts a RESP reply to the model's reply type.
 #[track_caller]
 fn read(op: &Op, value: &Value) -> Ret {
     match (op, value) {
@@ -277,58 +283,61 @@ fn number(value: &Value) -> Option<i64> {
     }
 }
 
-/// Whether the cluster has a command; so a test of one that is not there yet begins by itself.
-pub fn has(cluster: &Cluster, command: &str) -> bool {
-    let reply = cluster.connect(1).ask(&["COMMAND", "INFO", command]);
+/// Returns whether the cluster supports `command`. Tests use this to enable themselves once a
+/// command is implemented.
+pub fn supports_command(cluster: &Cluster, command: &str) -> bool {
+    let reply = cluster.connect(1).query(&["COMMAND", "INFO", command]);
     matches!(reply, Ok(Value::Array(rows)) if matches!(rows.first(), Some(Value::Array(_))))
 }
 
-/// What the clients of a recording do.
+/// The workload options for a recording's clients.
 #[derive(Clone, Copy, Debug)]
-pub struct Habits {
-    /// Commands over several keys, which tie the keys together.
-    pub several: bool,
-    /// MULTI and EXEC are there.
+pub struct WorkloadOptions {
+    /// Whether to use multi-key commands, which prevent the checker from treating keys separately.
+    pub multi_key: bool,
+    /// Whether to use `MULTI` and `EXEC`.
     pub exec: bool,
-    /// RENAME is there.
+    /// Whether to use `RENAME`.
     pub rename: bool,
     /// If set, the keys are queues of this kind instead of strings.
     pub queues: Option<Kind>,
-    /// A client stops by itself after so many calls.
+    /// The number of calls after which a client stops.
     pub calls: usize,
-    /// The longest rest between two calls, in microseconds.
-    pub rest: usize,
+    /// The maximum pause between two calls, in microseconds.
+    pub max_pause_us: usize,
 }
 
-impl Habits {
-    /// What the cluster has, short and without rest.
-    pub fn of(cluster: &Cluster) -> Habits {
-        let (exec, rename) = (has(cluster, "exec"), has(cluster, "rename"));
-        Habits { several: true, exec, rename, queues: None, calls: 100, rest: 0 }
+impl WorkloadOptions {
+    /// Returns the default options: all commands that the cluster supports, 100 calls and no
+    /// pauses.
+    pub fn of(cluster: &Cluster) -> WorkloadOptions {
+        let (exec, rename) =
+            (supports_command(cluster, "exec"), supports_command(cluster, "rename"));
+        WorkloadOptions { multi_key: true, exec, rename, queues: None, calls: 100, max_pause_us: 0 }
     }
 }
 
-/// One client asks what its dice say until it is stopped.
-pub fn ask_about(client: &mut Recorder<'_>, mut dice: Dice, habits: Habits) {
+/// Runs random operations on one client until it reaches its call limit or is stopped.
+pub fn run_random_ops(client: &mut Recorder<'_>, mut rng: SeededRng, options: WorkloadOptions) {
     let recording = client.recording;
     let keys = recording.keys();
-    for _ in 0..habits.calls {
-        if !recording.goes_on() {
+    for _ in 0..options.calls {
+        if !recording.is_running() {
             break;
         }
-        if habits.rest > 0 {
-            let rest = dice.below(habits.rest) as u64;
+        if options.max_pause_us > 0 {
+            let rest = rng.below(options.max_pause_us) as u64;
             std::thread::sleep(Duration::from_micros(rest));
         }
-        if let Some(kind) = habits.queues {
-            client.run(Op::Queue(QueueOp::random(kind, recording, &mut dice)));
+        if let Some(kind) = options.queues {
+            client.run(Op::Queue(QueueOp::random(kind, recording, &mut rng)));
             continue;
         }
-        let key = *dice.pick(&keys);
-        let count = if habits.several { 1 + dice.below(keys.len().min(4)) } else { 1 };
-        let some = dice.some(&keys, count);
+        let key = *rng.pick(&keys);
+        let count = if options.multi_key { 1 + rng.below(keys.len().min(4)) } else { 1 };
+        let some = rng.sample(&keys, count);
         let pairs = || some.iter().map(|key| (*key, recording.value())).collect();
-        let op = match dice.below(if habits.several { 14 } else { 5 }) {
+        let op = match rng.below(if options.multi_key { 14 } else { 5 }) {
             0 | 1 => Op::Get(key),
             2 => Op::Set(key, recording.value()),
             3 => Op::Incr(key),
@@ -336,12 +345,12 @@ pub fn ask_about(client: &mut Recorder<'_>, mut dice: Dice, habits: Habits) {
             5 | 6 => Op::Mget(some),
             7 | 8 => Op::Mset(pairs()),
             9 => Op::Msetnx(pairs()),
-            10 if habits.rename && count > 1 => Op::Rename(some[0], some[1]),
-            11 if habits.exec => Op::Exec {
+            10 if options.rename && count > 1 => Op::Rename(some[0], some[1]),
+            11 if options.exec => Op::Exec {
                 watched: Vec::new(),
                 body: vec![Op::Mget(some.clone()), Op::Mset(pairs()), Op::Incr(key)],
             },
-            12 if habits.exec => {
+            12 if options.exec => {
                 overwrite(client, &some);
                 continue;
             }
@@ -351,13 +360,13 @@ pub fn ask_about(client: &mut Recorder<'_>, mut dice: Dice, habits: Habits) {
     }
 }
 
-/// Reads some keys and overwrites them, unless somebody else did meanwhile.
+/// Reads `keys` under `WATCH` and overwrites them, unless another client changes them first.
 fn overwrite(client: &mut Recorder<'_>, keys: &[Key]) {
     if !client.watch(keys) {
         return;
     }
     let Some(Ret::Values(values)) = client.run(Op::Mget(keys.to_vec())) else {
-        // What is watched would tie the next transaction of this connection to these keys.
+        // // Drop the connection, or the watch would apply to its next transaction.
         client.connection = None;
         return;
     };

@@ -1,21 +1,21 @@
-//! Values, counters, multi-key commands and transactions are strictly serialisable, whatever nodes
-//! are paused or killed meanwhile.
+//! Checks that values, counters, multi-key commands and transactions are strictly serialisable,
+//! even while nodes are paused or killed.
 
-use crate::checker::{Call, assert_linearizable, published_says};
-use crate::dice::Dice;
-use crate::harness::{Cluster, PATIENCE, eventually};
+use crate::checker::{Call, assert_linearizable, stateright_accepts};
+use crate::harness::{Cluster, TIMEOUT, eventually};
 use crate::model::Op;
-use crate::recorder::{Habits, Recording, ask_about};
+use crate::recorder::{Recording, WorkloadOptions, run_random_ops};
+use crate::rng::SeededRng;
 use std::time::{Duration, Instant};
 
-/// Runs clients of these nodes over one recording and a fault beside them; the whole history, with
-/// a last look at all keys.
+/// Runs one client per entry in `nodes` while `fault` runs. Returns the combined history, which
+/// ends with a read of all keys through each node.
 pub fn record(
     cluster: &mut Cluster,
     recording: &Recording,
     nodes: &[u16],
     seed: u64,
-    habits: Habits,
+    options: WorkloadOptions,
     fault: impl FnOnce(&mut Cluster),
 ) -> Vec<Call> {
     let mut history = std::thread::scope(|scope| {
@@ -24,12 +24,12 @@ pub fn record(
             .map(|(n, node)| {
                 let mut client = recording.client(cluster, *node);
                 scope.spawn(move || {
-                    ask_about(&mut client, Dice::new(seed * 1_000 + n), habits);
+                    run_random_ops(&mut client, SeededRng::new(seed * 1_000 + n), options);
                     client.calls
                 })
             })
             .collect();
-        // A fault that panics must not leave the clients running for ever.
+        // // Stop the clients even if fault injection panics.
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| fault(cluster)));
         if let Err(cause) = outcome {
             recording.stop();
@@ -40,7 +40,7 @@ pub fn record(
     });
     for node in cluster.ids() {
         let mut client = recording.client(cluster, node);
-        eventually(&format!("node {node} reads everything"), PATIENCE, || {
+        eventually(&format!("node {node} reads everything"), TIMEOUT, || {
             client.run(Op::Mget(recording.keys()))
         });
         history.extend(client.calls);
@@ -48,21 +48,21 @@ pub fn record(
     history
 }
 
-/// How many calls have an unknown outcome.
-pub fn unknown(history: &[Call]) -> usize {
+/// Returns the number of calls with an unknown outcome.
+pub fn count_unknown(history: &[Call]) -> usize {
     history.iter().filter(|call| call.returned.is_none()).count()
 }
 
 #[test]
-fn short_histories_satisfy_the_published_checker() {
+fn short_histories_pass_stateright() {
     const ROUNDS: u64 = 80;
     let mut cluster = Cluster::start();
-    let habits = Habits { calls: 5, ..Habits::of(&cluster) };
+    let options = WorkloadOptions { calls: 5, ..WorkloadOptions::of(&cluster) };
     for round in 0..ROUNDS {
         let keys = cluster.keys_everywhere(&format!("short:{round}"), 1);
         let recording = Recording::new(keys);
-        let history = record(&mut cluster, &recording, &[1, 2, 3, 1], round, habits, |_| {});
-        assert!(published_says(&history), "round {round}: {history:#?}");
+        let history = record(&mut cluster, &recording, &[1, 2, 3, 1], round, options, |_| {});
+        assert!(stateright_accepts(&history), "round {round}: {history:#?}");
         assert_linearizable(&format!("round {round}"), &history);
     }
 }
@@ -71,101 +71,108 @@ fn short_histories_satisfy_the_published_checker() {
 fn single_keys_are_linearizable() {
     let mut cluster = Cluster::start();
     let recording = Recording::new(cluster.keys_everywhere("single", 3));
-    let habits = Habits { several: false, calls: 400, ..Habits::of(&cluster) };
+    let options = WorkloadOptions { multi_key: false, calls: 400, ..WorkloadOptions::of(&cluster) };
     let nodes = [1, 2, 3, 1, 2, 3, 1, 2, 3];
-    let history = record(&mut cluster, &recording, &nodes, 1, habits, |_| {});
-    assert_eq!(unknown(&history), 0, "nothing failed");
+    let history = record(&mut cluster, &recording, &nodes, 1, options, |_| {});
+    assert_eq!(count_unknown(&history), 0, "nothing failed");
     assert!(history.len() > 9 * 399);
     let mut of_clients = history.clone();
-    // The last look ties all keys together; without it each key is judged alone.
+    // // The final read connects all keys. Without it, each key is checked separately.
     of_clients.retain(|call| call.op.keys().len() == 1);
     assert_linearizable("each key", &of_clients);
     assert_linearizable("all keys", &history);
 }
 
 #[test]
-fn several_keys_are_strictly_serialisable() {
+fn multi_key_commands_are_strictly_serialisable() {
     let mut cluster = Cluster::start();
     for seed in 0..3 {
         let recording = Recording::new(cluster.keys_everywhere(&format!("several:{seed}"), 2));
-        let habits = Habits { calls: 150, ..Habits::of(&cluster) };
+        let options = WorkloadOptions { calls: 150, ..WorkloadOptions::of(&cluster) };
         let nodes = [1, 2, 3, 1, 2, 3];
-        let history = record(&mut cluster, &recording, &nodes, seed, habits, |_| {});
-        assert_eq!(unknown(&history), 0, "nothing failed");
+        let history = record(&mut cluster, &recording, &nodes, seed, options, |_| {});
+        assert_eq!(count_unknown(&history), 0, "nothing failed");
         assert_linearizable(&format!("seed {seed}"), &history);
     }
 }
 
-/// Pauses shorter than any timeout, of every node in turn: a paused node's clients wait, and the
-/// others' transactions with its keys do.
+/// Pauses random nodes for less than any timeout. The paused node's clients wait, as do other
+/// clients' transactions on its keys.
 #[test]
 fn pauses_leave_histories_serialisable() {
     let mut cluster = Cluster::start();
     let recording = Recording::new(cluster.keys_everywhere("paused", 2));
-    let habits = Habits { calls: usize::MAX, rest: 2_000, ..Habits::of(&cluster) };
+    let options =
+        WorkloadOptions { calls: usize::MAX, max_pause_us: 2_000, ..WorkloadOptions::of(&cluster) };
     let nodes = [1, 2, 3, 1, 2, 3];
-    let history = record(&mut cluster, &recording, &nodes, 7, habits, |cluster| {
-        let mut dice = Dice::new(7);
+    let history = record(&mut cluster, &recording, &nodes, 7, options, |cluster| {
+        let mut rng = SeededRng::new(7);
         for _ in 0..8 {
-            recording.more(60);
-            let node = 1 + dice.below(3) as u16;
+            recording.wait_for_replies(60);
+            let node = 1 + rng.below(3) as u16;
             cluster.pause(node);
-            std::thread::sleep(Duration::from_millis(50 + dice.below(250) as u64));
+            std::thread::sleep(Duration::from_millis(50 + rng.below(250) as u64));
             cluster.resume(node);
         }
-        recording.more(60);
+        recording.wait_for_replies(60);
         recording.stop();
     });
-    println!("{} calls, {} unknown", history.len(), unknown(&history));
+    println!("{} calls, {} unknown", history.len(), count_unknown(&history));
     assert_linearizable("paused", &history);
 }
 
-/// A pause long enough that the others give the node up: writes under way end unknown, and what is
-/// refused must not have happened.
+/// Pauses a node until its peers declare it down. In-flight writes have an unknown outcome, and
+/// rejected requests must not take effect.
 #[test]
 fn a_long_pause_leaves_a_history_serialisable() {
-    // Three seconds of silence end a stream between nodes.
+    // // A connection between nodes times out after three seconds of silence.
     const PAUSE: Duration = Duration::from_millis(3_600);
     let mut cluster = Cluster::start();
     let recording = Recording::new(cluster.keys_everywhere("silent", 2));
-    let habits = Habits { calls: usize::MAX, rest: 10_000, ..Habits::of(&cluster) };
+    let options = WorkloadOptions {
+        calls: usize::MAX,
+        max_pause_us: 10_000,
+        ..WorkloadOptions::of(&cluster)
+    };
     let nodes = [1, 2, 3, 1, 2, 3];
-    let history = record(&mut cluster, &recording, &nodes, 11, habits, |cluster| {
-        recording.more(60);
+    let history = record(&mut cluster, &recording, &nodes, 11, options, |cluster| {
+        recording.wait_for_replies(60);
         for node in [2, 3] {
             cluster.pause(node);
             std::thread::sleep(PAUSE);
             cluster.resume(node);
-            recording.more(60);
+            recording.wait_for_replies(60);
         }
         recording.stop();
     });
-    println!("{} calls, {} unknown", history.len(), unknown(&history));
+    println!("{} calls, {} unknown", history.len(), count_unknown(&history));
     assert_linearizable("silent", &history);
 }
 
-/// Without copies a node that is killed takes its keys along, so the history is about the keys of
-/// the others; its clients' transactions over those end wherever they were.
+/// Without replication, killing a node loses its keys, so the history uses only keys on the other
+/// nodes. The killed node's clients have their transactions on these keys interrupted at arbitrary
+/// points.
 #[test]
-fn the_keys_of_survivors_stay_serialisable() {
+fn keys_on_surviving_nodes_stay_serialisable() {
     let mut cluster = Cluster::start_in_memory();
     let keys = [cluster.keys_on(1, "survivor", 3), cluster.keys_on(2, "survivor", 3)].concat();
     let recording = Recording::new(keys);
-    let habits = Habits { calls: usize::MAX, rest: 4_000, ..Habits::of(&cluster) };
+    let options =
+        WorkloadOptions { calls: usize::MAX, max_pause_us: 4_000, ..WorkloadOptions::of(&cluster) };
     let nodes = [1, 2, 3, 3, 3, 3];
-    let history = record(&mut cluster, &recording, &nodes, 13, habits, |cluster| {
+    let history = record(&mut cluster, &recording, &nodes, 13, options, |cluster| {
         for _ in 0..3 {
-            recording.more(100);
+            recording.wait_for_replies(100);
             cluster.kill(3);
             let died = Instant::now();
-            recording.more(60);
+            recording.wait_for_replies(60);
             println!("60 calls within {:?} of the death", died.elapsed());
             cluster.spawn(3);
             cluster.wait_ready(3);
         }
-        recording.more(100);
+        recording.wait_for_replies(100);
         recording.stop();
     });
-    println!("{} calls, {} unknown", history.len(), unknown(&history));
+    println!("{} calls, {} unknown", history.len(), count_unknown(&history));
     assert_linearizable("survivors", &history);
 }

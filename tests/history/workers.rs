@@ -1,55 +1,58 @@
-//! Streams and their consumer groups: every entry that was acknowledged is delivered, a new one to a
-//! single consumer; what was not confirmed is delivered again to who claims it, and what was
-//! confirmed is not.
+//! The stream and consumer group workload. It checks that:
+//!
+//! - every successfully added entry is delivered;
+//! - an entry is delivered as new to only one consumer;
+//! - an entry without an `XACK` is redelivered to the consumer that claims it;
+//! - an entry is never redelivered after its `XACK`.
 
 use crate::collections::{Worker, texts};
 use crate::recorder::Outcome;
 use redis::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// An entry: the stream that it is in, and its id.
+/// A stream entry, identified by the stream's index and the entry ID.
 type Entry = (usize, String);
 
-/// What one client was told.
+/// The outcomes that one client observed.
 #[derive(Debug, Default)]
-pub struct Notes {
-    /// Entries that were added, and what is in them.
+pub struct StreamLog {
+    /// Successfully added entries, with their values.
     added: Vec<(Entry, String)>,
-    /// What may have been added.
-    unsure: Vec<String>,
-    /// Entries that came as new ones.
+    /// Values whose `XADD` had an unknown outcome.
+    maybe_added: Vec<String>,
+    /// Entries that `XREADGROUP` delivered as new.
     delivered: Vec<Entry>,
-    /// Entries that were claimed, and when that was asked for.
+    /// Claimed entries, each with the logical time of the `XAUTOCLAIM` call.
     claimed: Vec<(Entry, u64)>,
-    /// Entries that were confirmed, and when that was answered.
+    /// Acknowledged entries, each with the logical time of the `XACK` reply.
     confirmed: Vec<(Entry, u64)>,
 }
 
-/// Makes the group.
+/// Creates each stream and its consumer group.
 pub fn prepare(client: &mut Worker<'_>, streams: &[String]) {
     for stream in streams {
-        client.insist(&format!("XGROUP CREATE {stream} group 0 MKSTREAM"));
+        client.request_with_retry(&format!("XGROUP CREATE {stream} group 0 MKSTREAM"));
     }
 }
 
-/// Adds, reads, confirms and claims until there is an end.
-pub fn work(mut worker: Worker<'_>, streams: &[String]) -> Notes {
-    let mut notes = Notes::default();
+/// Adds, reads, acknowledges and claims entries until stopped.
+pub fn work(mut worker: Worker<'_>, streams: &[String]) -> StreamLog {
+    let mut notes = StreamLog::default();
     let mut last: Vec<(u64, u64)> = vec![(0, 0); streams.len()];
-    while worker.goes_on() {
-        let at = worker.dice.below(streams.len());
+    while worker.is_running() {
+        let at = worker.rng.below(streams.len());
         let (stream, name) = (&streams[at], worker.name.clone());
-        let fresh = match worker.dice.below(8) {
+        let fresh = match worker.rng.below(8) {
             0..4 => {
-                let text = worker.novelty();
-                match worker.ask(&format!("XADD {stream} * job {text}")) {
+                let text = worker.unique_value();
+                match worker.request(&format!("XADD {stream} * job {text}")) {
                     Outcome::Answered(reply) => {
                         let id = texts(&reply).remove(0);
-                        assert!(number(&id) > last[at], "{stream}: {id} after {:?}", last[at]);
-                        last[at] = number(&id);
+                        assert!(parse_id(&id) > last[at], "{stream}: {id} after {:?}", last[at]);
+                        last[at] = parse_id(&id);
                         notes.added.push(((at, id), text));
                     }
-                    Outcome::Unknown => notes.unsure.push(text),
+                    Outcome::Unknown => notes.maybe_added.push(text),
                     Outcome::Refused => {}
                 }
                 continue;
@@ -57,25 +60,25 @@ pub fn work(mut worker: Worker<'_>, streams: &[String]) -> Notes {
             4 => {
                 let called = worker.now();
                 let line = format!("XAUTOCLAIM {stream} group {name} 20 0 COUNT 5");
-                let Outcome::Answered(reply) = worker.ask(&line) else { continue };
-                let claimed = entries(at, claimed_of(&reply));
+                let Outcome::Answered(reply) = worker.request(&line) else { continue };
+                let claimed = entries(at, parse_xautoclaim(&reply));
                 notes.claimed.extend(claimed.iter().cloned().map(|entry| (entry, called)));
                 claimed
             }
             _ => {
                 let line = format!("XREADGROUP GROUP group {name} COUNT 5 STREAMS {stream} >");
-                // Without an answer they are pending, and will be claimed.
-                let Outcome::Answered(reply) = worker.ask(&line) else { continue };
-                let delivered = entries(at, new_of(&reply));
+                // // If the reply is lost, the entries stay pending and are claimed later.
+                let Outcome::Answered(reply) = worker.request(&line) else { continue };
+                let delivered = entries(at, parse_xreadgroup(&reply));
                 notes.delivered.extend(delivered.iter().cloned());
                 delivered
             }
         };
-        // Some are forgotten.
+        // // Leave about a quarter of the entries unacknowledged.
         for entry in fresh {
-            if !worker.dice.one_in(4)
+            if !worker.rng.one_in(4)
                 && let Outcome::Answered(Value::Int(1)) =
-                    worker.ask(&format!("XACK {stream} group {}", entry.1))
+                    worker.request(&format!("XACK {stream} group {}", entry.1))
             {
                 notes.confirmed.push((entry, worker.now()));
             }
@@ -84,8 +87,8 @@ pub fn work(mut worker: Worker<'_>, streams: &[String]) -> Notes {
     notes
 }
 
-/// Takes what is left, and compares all of it with what was added.
-pub fn judge(client: &mut Worker<'_>, streams: &[String], notes: &[Notes]) {
+/// Consumes the remaining entries, then checks all deliveries against the added entries.
+pub fn check(client: &mut Worker<'_>, streams: &[String], notes: &[StreamLog]) {
     let mut delivered: Vec<Entry> =
         notes.iter().flat_map(|notes| notes.delivered.iter().cloned()).collect();
     let mut claimed: Vec<(Entry, u64)> =
@@ -93,22 +96,25 @@ pub fn judge(client: &mut Worker<'_>, streams: &[String], notes: &[Notes]) {
     let mut found: BTreeMap<Entry, String> = BTreeMap::new();
     for (at, stream) in streams.iter().enumerate() {
         let mut last = (0, 0);
-        let all = client.insist(&format!("XRANGE {stream} - +"));
-        for (id, text) in entries_of(&all) {
-            assert!(number(&id) > last, "{stream}: {id} after {last:?}");
-            last = number(&id);
+        let all = client.request_with_retry(&format!("XRANGE {stream} - +"));
+        for (id, text) in parse_entries(&all) {
+            assert!(parse_id(&id) > last, "{stream}: {id} after {last:?}");
+            last = parse_id(&id);
             found.insert((at, id), text);
         }
         let read = format!("XREADGROUP GROUP group last COUNT 1000000 STREAMS {stream} >");
-        delivered.extend(entries(at, new_of(&client.insist(&read))));
+        delivered.extend(entries(at, parse_xreadgroup(&client.request_with_retry(&read))));
         let called = client.now();
         let claim = format!("XAUTOCLAIM {stream} group last 0 0 COUNT 1000000");
-        let rest = entries(at, claimed_of(&client.insist(&claim)));
+        let rest = entries(at, parse_xautoclaim(&client.request_with_retry(&claim)));
         for (_, id) in &rest {
-            assert_eq!(client.insist(&format!("XACK {stream} group {id}")), Value::Int(1));
+            assert_eq!(
+                client.request_with_retry(&format!("XACK {stream} group {id}")),
+                Value::Int(1)
+            );
         }
         claimed.extend(rest.into_iter().map(|entry| (entry, called)));
-        let pending = client.insist(&format!("XPENDING {stream} group"));
+        let pending = client.request_with_retry(&format!("XPENDING {stream} group"));
         assert!(
             matches!(&pending, Value::Array(parts) if parts[0] == Value::Int(0)),
             "{pending:?}"
@@ -123,7 +129,7 @@ pub fn judge(client: &mut Worker<'_>, streams: &[String], notes: &[Notes]) {
     }
     let known: BTreeSet<&String> = notes
         .iter()
-        .flat_map(|notes| notes.added.iter().map(|(_, text)| text).chain(&notes.unsure))
+        .flat_map(|notes| notes.added.iter().map(|(_, text)| text).chain(&notes.maybe_added))
         .collect();
     let mut texts = BTreeSet::new();
     for (entry, text) in &found {
@@ -150,8 +156,8 @@ pub fn judge(client: &mut Worker<'_>, streams: &[String], notes: &[Notes]) {
     );
 }
 
-/// An id as the two numbers that it is.
-fn number(id: &str) -> (u64, u64) {
+/// Parses an entry ID into its timestamp and sequence number.
+fn parse_id(id: &str) -> (u64, u64) {
     let (time, nth) = id.split_once('-').expect("an id");
     (time.parse().expect("a time"), nth.parse().expect("a number"))
 }
@@ -160,8 +166,8 @@ fn entries(stream: usize, found: Vec<(String, String)>) -> Vec<Entry> {
     found.into_iter().map(|(id, _)| (stream, id)).collect()
 }
 
-/// The ids of entries, and the value of their one field.
-fn entries_of(reply: &Value) -> Vec<(String, String)> {
+/// Parses a list of entries into their IDs and the values of their single field.
+fn parse_entries(reply: &Value) -> Vec<(String, String)> {
     let Value::Array(entries) = reply else { panic!("entries: {reply:?}") };
     let entry = |entry: &Value| match &texts(entry)[..] {
         [id, _, text] => (id.clone(), text.clone()),
@@ -170,22 +176,22 @@ fn entries_of(reply: &Value) -> Vec<(String, String)> {
     entries.iter().map(entry).collect()
 }
 
-/// The entries that `XREADGROUP` has read of its one stream.
-fn new_of(reply: &Value) -> Vec<(String, String)> {
+/// Returns the entries in an `XREADGROUP` reply for a single stream.
+fn parse_xreadgroup(reply: &Value) -> Vec<(String, String)> {
     match reply {
         Value::Nil => Vec::new(),
         Value::Array(streams) => match &streams[..] {
-            [Value::Array(one)] => entries_of(&one[1]),
+            [Value::Array(one)] => parse_entries(&one[1]),
             odd => panic!("streams: {odd:?}"),
         },
         odd => panic!("streams: {odd:?}"),
     }
 }
 
-/// The entries that `XAUTOCLAIM` has claimed.
-fn claimed_of(reply: &Value) -> Vec<(String, String)> {
+/// Returns the entries in an `XAUTOCLAIM` reply.
+fn parse_xautoclaim(reply: &Value) -> Vec<(String, String)> {
     match reply {
-        Value::Array(parts) if parts.len() == 3 => entries_of(&parts[1]),
+        Value::Array(parts) if parts.len() == 3 => parse_entries(&parts[1]),
         odd => panic!("claimed: {odd:?}"),
     }
 }

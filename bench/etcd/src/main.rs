@@ -1,11 +1,13 @@
-//! A closed loop of PUTs on an etcd server, with keys and values of the same sizes as
-//! `quorate --role bench` sends, and the same summary.
+//! Closed-loop PUT load generator for etcd. It uses the same key and value sizes as
+//! `quorate --role bench` and prints the same summary.
 //!
-//!     etcd-load ENDPOINT CLIENTS CHANNELS KEYS KEY_SIZE VALUE_SIZE MILLISECONDS SEED
+//! ```text
+//! etcd-load ENDPOINT CLIENTS CHANNELS KEYS KEY_SIZE VALUE_SIZE MILLISECONDS SEED
+//! ```
 //!
-//! Clients share channels, as those of etcd's own `benchmark put --conns --clients` do: a channel is
-//! one HTTP/2 connection. The two messages are written out here instead of being generated, so no
-//! protoc is needed.
+//! A channel is one HTTP/2 connection. Clients share channels, as they do in etcd's own
+//! `benchmark put --conns --clients`. The two protobuf messages are written by hand, so the build
+//! does not need protoc.
 
 use hdrhistogram::Histogram;
 use std::cell::{Cell, RefCell};
@@ -15,7 +17,7 @@ use std::time::{Duration, Instant};
 use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
 
-/// `etcdserverpb.PutRequest`, as far as it is needed.
+/// The fields of `etcdserverpb.PutRequest` that the benchmark sets.
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutRequest {
     #[prost(bytes = "vec", tag = "1")]
@@ -24,7 +26,7 @@ struct PutRequest {
     value: Vec<u8>,
 }
 
-/// `etcdserverpb.PutResponse`: that it came is all we want to know.
+/// An `etcdserverpb.PutResponse`. Its fields are ignored.
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutResponse {}
 
@@ -39,7 +41,7 @@ struct Load {
 }
 
 impl Load {
-    /// xorshift64*, as the other generator's.
+    /// Returns a random key number. Uses xorshift64*, like Quorate's load generator.
     fn draw(&self) -> u64 {
         let mut dice = self.dice.get();
         dice ^= dice >> 12;

@@ -1,32 +1,34 @@
-//! A room in which clients come, talk, leave and join while everything is under way for any time.
+//! Tests of delivery, including a seeded simulation in which clients subscribe, send, leave and
+//! rejoin while reads are delayed arbitrarily.
 
 use super::*;
 
 const USERS: [&str; 3] = ["ann", "bob", "eve"];
 
-/// What is stored of a room: messages and changes in the order in which they were.
+/// A model of a room in the cluster: its messages and changes in the order in which they were
+/// stored.
 #[derive(Debug, Default)]
 struct Stored {
-    /// With who has left by it.
+    /// Each entry, with the departing user if the entry is a departure.
     entries: Vec<(Item<u64>, Option<&'static str>)>,
-    /// Messages that are gone, by the changes that said so.
+    /// The numbers of deleted messages, keyed by the number of the change that deleted each.
     deleted: BTreeMap<u64, u64>,
     members: BTreeSet<&'static str>,
-    end: Place,
+    end: RoomPosition,
 }
 
 impl Stored {
-    /// What is behind a place, so many of each kind at most.
-    fn after(&self, at: Place, limit: usize) -> Reading<u64> {
+    /// Returns the entries after `at`, with at most `limit` from each stream.
+    fn after(&self, at: RoomPosition, limit: usize) -> RoomRead<u64> {
         let all = || self.entries.iter();
-        let is_there = |place: Place| place.log > at.log && !self.is_gone(place.log);
+        let is_there = |place: RoomPosition| place.log > at.log && !self.is_gone(place.log);
         let messages: Vec<_> = all().filter(|(item, _)| is_there(item.place)).take(limit).collect();
         let changes: Vec<_> =
             all().filter(|(item, _)| item.place.changes > at.changes).take(limit).collect();
         let left = changes.iter().filter_map(|(_, left)| left.map(str::to_owned)).collect();
         let deleted = changes.iter().filter_map(|(item, _)| self.deleted.get(&item.place.changes));
         let members = self.members.iter().map(|member| (*member).to_owned()).collect();
-        Reading {
+        RoomRead {
             deleted: deleted.copied().collect(),
             left,
             members: (changes.len() == limit).then_some(members),
@@ -41,8 +43,8 @@ impl Stored {
 
     fn push(&mut self, is_message: bool, left: Option<&'static str>) {
         let place = match is_message {
-            true => Place { log: self.end.log + 1, changes: 0 },
-            false => Place { log: 0, changes: self.end.changes + 1 },
+            true => RoomPosition { log: self.end.log + 1, changes: 0 },
+            false => RoomPosition { log: 0, changes: self.end.changes + 1 },
         };
         self.end.advance(place);
         let frame = self.entries.len() as u64;
@@ -50,12 +52,12 @@ impl Stored {
     }
 }
 
-/// A client, and how it ends up.
+/// A simulated client and the frames that it received.
 #[derive(Debug)]
 struct Client {
     user: &'static str,
-    had: Place,
-    heard: Vec<u64>,
+    had: RoomPosition,
+    received: Vec<u64>,
     dismissed: bool,
 }
 
@@ -65,28 +67,30 @@ fn run(seed: u64) -> Result<(), String> {
     let (mut stored, mut core) = (Stored::default(), Deliveries::<u64>::default());
     let mut clients: BTreeMap<SocketId, Client> = BTreeMap::new();
     let mut effects: Vec<Effect<u64>> = Vec::new();
-    // What is asked for and not read yet; and what was read at its moment, and is not heard of yet.
+    // `asked` holds reads that have not been executed. `under_way` holds executed reads whose
+    // results have not been returned to the core.
     let mut asked: Vec<Effect<u64>> = Vec::new();
-    let mut under_way: Vec<(Effect<u64>, Place, Option<Reading<u64>>)> = Vec::new();
+    let mut under_way: Vec<(Effect<u64>, RoomPosition, Option<RoomRead<u64>>)> = Vec::new();
     stored.members.extend(USERS);
     let steps = 400;
     let mut is_rung = false;
     for step in 0.. {
         let is_calm = step >= steps;
         if is_calm && asked.is_empty() && under_way.is_empty() {
-            // Nothing is under way: what a bell did not tell of is found once, and then all is there.
+            // The system is idle. One final notification must recover everything that lost
+            // notifications missed.
             if std::mem::replace(&mut is_rung, true) {
                 break;
             }
-            core.ring("room", &mut effects);
+            core.notify("room", &mut effects);
         }
         let user = USERS[rng.usize(..USERS.len())];
         match rng.u8(..14) {
             0..4 if !is_calm => {
                 stored.push(true, None);
-                // Some bells are lost.
+                // Drop one notification in four.
                 if rng.u8(..4) > 0 {
-                    core.ring("room", &mut effects);
+                    core.notify("room", &mut effects);
                 }
             }
             4..6 if !is_calm && !stored.members.remove(user) => {
@@ -95,13 +99,15 @@ fn run(seed: u64) -> Result<(), String> {
             }
             4..6 if !is_calm => {
                 stored.push(false, Some(user));
-                core.ring("room", &mut effects);
+                core.notify("room", &mut effects);
             }
             6 if !is_calm => {
                 let (socket, had) = (step as SocketId, stored.end);
-                let had = Place { log: rng.u64(..=had.log), changes: rng.u64(..=had.changes) };
+                let had =
+                    RoomPosition { log: rng.u64(..=had.log), changes: rng.u64(..=had.changes) };
                 core.open(&room, socket, &user.into(), had, &mut effects);
-                clients.insert(socket, Client { user, had, heard: Vec::new(), dismissed: false });
+                clients
+                    .insert(socket, Client { user, had, received: Vec::new(), dismissed: false });
             }
             7 if !is_calm => {
                 let Some(&socket) = clients.keys().nth(rng.usize(..clients.len().max(1))) else {
@@ -115,12 +121,12 @@ fn run(seed: u64) -> Result<(), String> {
                 if !stored.is_gone(number) {
                     stored.push(false, None);
                     stored.deleted.insert(stored.end.changes, number);
-                    core.ring("room", &mut effects);
+                    core.notify("room", &mut effects);
                 }
             }
             8 => {
                 let stale = core.stale(false).into_iter();
-                stale.for_each(|(name, _)| core.ring(&name, &mut effects));
+                stale.for_each(|(name, _)| core.notify(&name, &mut effects));
             }
             10..12 if !asked.is_empty() => {
                 let effect = asked.swap_remove(rng.usize(..asked.len()));
@@ -157,7 +163,7 @@ fn run(seed: u64) -> Result<(), String> {
             match &effect {
                 Effect::Deliver(socket, frame) => {
                     let client = clients.get_mut(socket).ok_or("a client that has gone hears")?;
-                    client.heard.push(*frame);
+                    client.received.push(*frame);
                 }
                 Effect::Dismiss(_, socket) => {
                     if let Some(client) = clients.get_mut(socket) {
@@ -170,16 +176,17 @@ fn run(seed: u64) -> Result<(), String> {
     }
     for (socket, client) in &clients {
         let is_message = |frame: &&u64| stored.entries[**frame as usize].0.place.log > 0;
-        let messages: Vec<u64> = client.heard.iter().filter(is_message).copied().collect();
+        let messages: Vec<u64> = client.received.iter().filter(is_message).copied().collect();
         if !messages.is_sorted_by(|one, next| one < next) {
             return Err(format!("client {socket} hears {messages:?}"));
         }
         if client.dismissed {
             continue;
         }
-        // What is left on its screen: a message that comes behind its deletion stays there.
+        // Compute the messages left on the client's screen. A message that arrives after its
+        // deletion would stay there.
         let mut seen: BTreeSet<u64> = BTreeSet::new();
-        for frame in &client.heard {
+        for frame in &client.received {
             let place = stored.entries[*frame as usize].0.place;
             match stored.deleted.get(&place.changes) {
                 _ if place.log > 0 => drop(seen.insert(place.log)),
@@ -194,12 +201,13 @@ fn run(seed: u64) -> Result<(), String> {
             return Err(format!("client {socket} sees {seen:?}, not {wanted:?}"));
         }
     }
-    // Who is no member hears nothing that was said since it left, however late.
+    // A former member must not receive anything stored after its departure, however delayed the
+    // reads are.
     let outside = |client: &&Client| !stored.members.contains(client.user);
     for client in clients.values().filter(outside) {
         let left = stored.entries.iter().rposition(|(_, left)| *left == Some(client.user));
         let left = left.ok_or("it never left")? as u64;
-        if let Some(late) = client.heard.iter().find(|frame| **frame > left) {
+        if let Some(late) = client.received.iter().find(|frame| **frame > left) {
             return Err(format!("{} left at {left} and hears {late}", client.user));
         }
     }
@@ -207,48 +215,54 @@ fn run(seed: u64) -> Result<(), String> {
 }
 
 #[test]
-fn members_hear_every_message_once_and_in_order() {
+fn members_receive_every_message_once_and_in_order() {
     for seed in 0..2_000 {
         run(seed).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
     }
 }
 
-/// A client's word about what it has concerns nobody else.
+/// The position that one client claims must not affect other clients.
 #[test]
-fn a_client_that_claims_the_future_takes_nothing_from_others() {
+fn future_position_does_not_affect_other_clients() {
     let (room, mut effects): (Rc<str>, _) = ("room".into(), Vec::new());
     let mut core = Deliveries::<u64>::default();
-    core.open(&room, 1, &"eve".into(), Place { log: u64::MAX, changes: u64::MAX }, &mut effects);
-    core.open(&room, 2, &"ann".into(), Place::default(), &mut effects);
+    core.open(
+        &room,
+        1,
+        &"eve".into(),
+        RoomPosition { log: u64::MAX, changes: u64::MAX },
+        &mut effects,
+    );
+    core.open(&room, 2, &"ann".into(), RoomPosition::default(), &mut effects);
     assert_eq!(effects, [Effect::Begin(room.clone(), 1)]);
     effects.clear();
-    core.begin(&room, 1, Place::default(), &mut effects);
+    core.begin(&room, 1, RoomPosition::default(), &mut effects);
     let of = |items| {
         let (left, deleted) = Default::default();
-        Some(Reading { items, left, members: None, deleted, more: false })
+        Some(RoomRead { items, left, members: None, deleted, more: false })
     };
     core.catch_up(&room, (1, 2), of(vec![]), &mut effects);
     core.catch_up(&room, (2, 3), of(vec![]), &mut effects);
-    core.ring("room", &mut effects);
+    core.notify("room", &mut effects);
     effects.clear();
-    let item = Item { place: Place { log: 1, changes: 0 }, frame: 7 };
+    let item = Item { place: RoomPosition { log: 1, changes: 0 }, frame: 7 };
     core.read(&room, 4, of(vec![item]), &mut effects);
     assert_eq!(effects, [Effect::Deliver(2, 7)]);
 }
 
-/// What is held for a client may have been deleted by the moment at which the rest was read for it.
+/// A buffered message may have been deleted by the time of the client's catch-up read.
 #[test]
-fn no_message_comes_behind_its_deletion() {
+fn message_is_not_delivered_after_its_deletion() {
     let (room, mut effects): (Rc<str>, _) = ("room".into(), Vec::new());
     let mut core = Deliveries::<&str>::default();
-    let item = |log, changes, frame| Item { place: Place { log, changes }, frame };
+    let item = |log, changes, frame| Item { place: RoomPosition { log, changes }, frame };
     let of = |items, deleted: &[u64]| {
         let deleted = deleted.iter().copied().collect();
-        Some(Reading { items, left: BTreeSet::new(), members: None, deleted, more: false })
+        Some(RoomRead { items, left: BTreeSet::new(), members: None, deleted, more: false })
     };
-    core.open(&room, 1, &"ann".into(), Place::default(), &mut effects);
-    core.begin(&room, 1, Place::default(), &mut effects);
-    core.ring("room", &mut effects);
+    core.open(&room, 1, &"ann".into(), RoomPosition::default(), &mut effects);
+    core.begin(&room, 1, RoomPosition::default(), &mut effects);
+    core.notify("room", &mut effects);
     effects.clear();
     core.read(&room, 3, of(vec![item(1, 0, "one"), item(2, 0, "two")], &[]), &mut effects);
     assert_eq!(effects, [], "it is behind");

@@ -1,4 +1,5 @@
-//! The command table as rules see it: a number for each command, and sets of commands by name and category.
+//! An index of the command table for ACL rules. It numbers each command, and maps names and
+//! categories to command sets.
 
 use quorate_commands::describe::{KeyUse, key_uses};
 use quorate_commands::spec::{self, CODES, KEY, Run, Spec};
@@ -12,13 +13,15 @@ pub(super) const CATEGORIES: [&str; 21] = [
     "stream", "pubsub", "admin", "fast", "slow", "blocking", "dangerous", "connection", "transaction", "scripting",
 ];
 
-/// A line for each command of Redis: its group and its name. Rules written for Redis may name any of them.
-const OF_REDIS: &str = include_str!("../../../docs/redis-7.0-commands.txt");
+/// All Redis commands, one per line as a group and a name. Rules written for Redis may refer to any
+/// of them, even if unimplemented here.
+const REDIS_COMMANDS: &str = include_str!("../../../docs/redis-7.0-commands.txt");
 
-/// A command on data has its code for a number. The others follow.
+/// The size of the command number space. A data command's number is its code, and other commands
+/// are numbered after those.
 const NUMBERS: usize = CODES + 256;
 
-/// Some commands, by their numbers.
+/// A bitset of command numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct CommandSet([u64; NUMBERS / 64]);
 
@@ -30,7 +33,7 @@ impl CommandSet {
         self.0.get(number / 64).is_some_and(|word| word >> (number % 64) & 1 == 1)
     }
 
-    /// Adds or removes some.
+    /// Adds the commands in `some` if `adds` is true, and removes them otherwise.
     pub(super) fn change(&mut self, some: &CommandSet, adds: bool) {
         for (word, some) in self.0.iter_mut().zip(some.0) {
             *word = if adds { *word | some } else { *word & !some };
@@ -38,30 +41,31 @@ impl CommandSet {
     }
 }
 
-/// What is worked out of the table once.
+/// Lookup tables derived once from the command table.
 pub(super) struct CommandIndex {
-    /// The numbers of the commands without a code, by the address of their rows.
+    /// The numbers of commands that have no code, keyed by the address of their spec.
     others: BTreeMap<usize, usize>,
-    /// What each name stands for: `get`, `config`, `config|get`, `@read`.
+    /// The command set for each name, such as `get`, `config`, `config|get` or `@read`.
     sets: BTreeMap<Vec<u8>, CommandSet>,
-    /// What a command may do with its first key, and with the others.
+    /// The access that each command needs to its first key, and to its other keys.
     pub(super) uses: [(KeyUse, KeyUse); NUMBERS],
-    /// The same for commands whose only key is their first argument.
+    /// The access needed by each command whose only key is its first argument.
     pub(super) single: [Option<KeyUse>; CODES],
 }
 
 pub(super) static INDEX: LazyLock<CommandIndex> = LazyLock::new(CommandIndex::new);
 
-/// All commands and subcommands.
-pub(super) fn rows() -> impl Iterator<Item = &'static Spec> {
+/// Returns the specs of all commands and subcommands.
+pub(super) fn all_specs() -> impl Iterator<Item = &'static Spec> {
     spec::all().flat_map(|spec| std::iter::once(spec).chain(spec.subcommands()))
 }
 
 impl CommandIndex {
     fn new() -> CommandIndex {
-        let others =
-            rows().filter(|spec| spec.data().is_none()).map(|spec| std::ptr::from_ref(spec).addr());
-        let of_redis = OF_REDIS.lines().filter_map(|line| line.split_once(' '));
+        let others = all_specs()
+            .filter(|spec| spec.data().is_none())
+            .map(|spec| std::ptr::from_ref(spec).addr());
+        let of_redis = REDIS_COMMANDS.lines().filter_map(|line| line.split_once(' '));
         let mut index = CommandIndex {
             others: others.zip(CODES..).collect(),
             sets: of_redis
@@ -71,10 +75,11 @@ impl CommandIndex {
             single: [None; CODES],
         };
         assert!(CODES + index.others.len() < NUMBERS, "every command has a number");
-        for spec in rows() {
+        for spec in all_specs() {
             let (number, name) = (index.number(spec), spec::full_name(spec));
             index.uses[number] = key_uses(spec);
-            if spec.keys == KEY && matches!(spec.run, Run::Data(data) if data.reach.is_none()) {
+            if spec.keys == KEY && matches!(spec.run, Run::Data(data) if data.visit_keys.is_none())
+            {
                 index.single[number] = Some(index.uses[number].0);
             }
             let mut names: Vec<&str> = spec.categories().collect();
@@ -86,7 +91,8 @@ impl CommandIndex {
         index
     }
 
-    /// The number of a command. A row that no client can name has one that only `+@all` allows.
+    /// Returns a command's number. An internal spec that clients cannot name gets a number that
+    /// only `+@all` allows.
     pub(super) fn number(&self, spec: &Spec) -> usize {
         match spec.data() {
             Some(data) => data.code.0.into(),
@@ -94,7 +100,7 @@ impl CommandIndex {
         }
     }
 
-    /// What a name in small letters stands for.
+    /// Returns the command set for a lower-case command or category name.
     pub(super) fn named(&self, name: &[u8]) -> Option<&CommandSet> {
         self.sets.get(name)
     }

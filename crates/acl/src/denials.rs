@@ -1,33 +1,34 @@
-//! What a client is told when it is denied something, and `ACL LOG`, which remembers it.
+//! Error replies for denied access, and the `ACL LOG` that records denials.
 
 use quorate_base::ids::Millis;
 use quorate_commands::reply::Reply;
 use std::collections::VecDeque;
 
-/// So much is kept of a key, a channel or a name, and of a client's description.
+/// The maximum logged length of a key, channel, name or client description.
 const OBJECT_BYTES_MAX: usize = 1 << 10;
 
-/// A denial counts as a repetition of a like one among so many latest, within this time.
+/// The number of recent entries that are searched for an identical denial to merge with, and the
+/// time window for merging.
 const REPEATS_AMONG: usize = 10;
 const REPEATS_WITHIN_MS: u64 = 60_000;
 
-/// What was not allowed.
+/// The reason for a denial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DenialReason {
-    /// The command.
+    /// The user may not run the command.
     Command,
-    /// One of its keys.
+    /// The user may not access one of the command's keys.
     Key,
-    /// One of its channels.
+    /// The user may not access one of the command's channels.
     Channel,
-    /// It reads keys that it does not name, and the user may not read all.
+    /// The command reads keys that are not among its arguments, and the user may not read all keys.
     UnnamedKeys,
-    /// A login.
+    /// Authentication failed.
     Auth,
 }
 
 impl DenialReason {
-    /// All, in the order of their numbers.
+    /// All reasons, in discriminant order.
     pub const ALL: [DenialReason; 5] =
         [Self::Command, Self::Key, Self::Channel, Self::UnnamedKeys, Self::Auth];
 
@@ -41,12 +42,12 @@ impl DenialReason {
     }
 }
 
-/// A reason, and the command, key or channel that it is about.
+/// A denied access: the reason, and the command, key or channel concerned.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Denial {
-    /// What was not allowed.
+    /// The reason for the denial.
     pub reason: DenialReason,
-    /// The beginning of its name.
+    /// The name of the command, key or channel, truncated to 1 KiB.
     pub object: Vec<u8>,
 }
 
@@ -55,12 +56,12 @@ fn clipped(bytes: &[u8]) -> Vec<u8> {
 }
 
 impl Denial {
-    /// A denial of `object`.
+    /// Creates a denial of access to `object`.
     pub fn new(reason: DenialReason, object: &[u8]) -> Denial {
         Denial { reason, object: clipped(object) }
     }
 
-    /// The error for a client.
+    /// Returns the error reply for a client.
     pub fn error(&self) -> String {
         let object = String::from_utf8_lossy(&self.object);
         match self.reason {
@@ -80,7 +81,7 @@ impl Denial {
         }
     }
 
-    /// The error for a script.
+    /// Returns the error reply for a command called from a script.
     pub fn script_error(&self) -> String {
         let denied = match self.reason {
             DenialReason::Command => "run this command or subcommand",
@@ -93,7 +94,7 @@ impl Denial {
         format!("ERR The user executing the script can't {denied}")
     }
 
-    /// The answer of `ACL DRYRUN`.
+    /// Returns the reply for `ACL DRYRUN`.
     pub(super) fn explanation(&self) -> Vec<u8> {
         let verb = match self.reason {
             DenialReason::Command => "run",
@@ -117,7 +118,8 @@ pub struct LoggedDenial {
 }
 
 impl LoggedDenial {
-    /// A denial in a context (`toplevel`, `multi`, `lua`), to a client that `CLIENT LIST` describes so.
+    /// Creates an entry. `context` is `toplevel`, `multi` or `lua`, and `client` is the client's
+    /// line in `CLIENT LIST`.
     pub fn new(
         denial: Denial,
         context: &'static str,
@@ -136,12 +138,13 @@ impl LoggedDenial {
     }
 }
 
-/// The latest denials, the newest first.
+/// The most recent denials, newest first.
 #[derive(Clone, Debug, Default)]
 pub struct DenialLog(VecDeque<LoggedDenial>);
 
 impl DenialLog {
-    /// Notes a denial, and forgets the oldest beyond `max`.
+    /// Records a denial, merging it with a recent identical one. Evicts the oldest entries beyond
+    /// `max`.
     pub fn push(&mut self, mut entry: LoggedDenial, max: usize) {
         let like = self.0.iter().take(REPEATS_AMONG).position(|earlier| entry.repeats(earlier));
         entry.count +=
@@ -150,7 +153,7 @@ impl DenialLog {
         self.0.truncate(max);
     }
 
-    /// One log of those of several arbiters.
+    /// Merges the logs of several worker threads.
     pub fn merge(logs: Vec<DenialLog>, max: usize) -> DenialLog {
         let mut entries: Vec<_> =
             logs.into_iter().flat_map(|log| log.0.into_iter().rev()).collect();
@@ -160,7 +163,7 @@ impl DenialLog {
         merged
     }
 
-    /// Answers `ACL LOG` with so many entries at most.
+    /// Appends the reply to `ACL LOG`, with at most `count` entries.
     pub fn reply(&self, count: usize, now: Millis, reply: &mut Reply<'_>) {
         reply.array(count.min(self.0.len()));
         for entry in self.0.iter().take(count) {

@@ -1,36 +1,39 @@
-//! A change of the users: worked out on the latest revision, and again if another change came first.
+//! Changes to the cluster's users. An edit is applied to the latest revision, and reapplied if a
+//! concurrent change commits first.
 
 use super::user::{DEFAULT, User};
 use super::users::{USERS_BYTES_MAX, UserMap, Users};
 use quorate_base::ids::NodeId;
 use quorate_commands::argv::ArgvBuf;
 
-/// What is to change.
+/// A requested change to the users.
 pub enum UsersEdit {
-    /// `ACL SETUSER`: a name and rules.
+    /// `ACL SETUSER`: a user name followed by rules.
     Set(ArgvBuf),
-    /// `ACL DELUSER`: names.
+    /// `ACL DELUSER`: the user names.
     Delete(ArgvBuf),
-    /// `ACL LOAD`: the node declares these users, and there are no others.
+    /// `ACL LOAD`: replace all users with these, and record them as the node's declarations.
     Load(UserMap),
-    /// `ACL SAVE`: the node's file has these users now.
+    /// `ACL SAVE`: record that the node's ACL file now contains these users.
     Saved(UserMap),
-    /// Only what the node has declared at its start.
+    /// Apply only the users that the node's configuration declared at startup.
     Declare,
 }
 
 impl UsersEdit {
-    /// `CONFIG SET requirepass`. An empty password is none.
+    /// Returns the edit for `CONFIG SET requirepass`. An empty password means that none is
+    /// required.
     pub fn requirepass(password: &[u8]) -> UsersEdit {
         let rule = if password.is_empty() { b"nopass".to_vec() } else { [b">", password].concat() };
         UsersEdit::Set([DEFAULT, b"resetpass", &rule].into_iter().collect())
     }
 
-    /// The users after the edit on `node`, which may still have to declare some; and how many it has deleted.
-    /// They keep their revision if nothing changes.
+    /// Applies the edit for `node`, after first applying `declared`, the node's pending
+    /// declarations. Returns the new users and the number deleted. The revision advances only if
+    /// something changed.
     ///
     /// # Errors
-    /// What the client is told.
+    /// Returns the error reply for the client.
     pub fn apply(
         &self,
         before: &Users,
@@ -56,12 +59,13 @@ impl UsersEdit {
             }
             UsersEdit::Load(all) => {
                 users.replace(all);
-                users.note_declared(node, all);
+                users.record_declared(node, all);
             }
-            UsersEdit::Saved(all) => users.note_saved(node, all),
+            UsersEdit::Saved(all) => users.record_saved(node, all),
             UsersEdit::Declare => {}
         }
-        // Declarations were measured when they were read.
+        // Only `ACL SETUSER` needs this check. Declared users were checked for size when they were
+        // read.
         if matches!(self, UsersEdit::Set(_)) && users.acl_file().len() > USERS_BYTES_MAX {
             return Err(format!("ERR the rules of all users have {USERS_BYTES_MAX} bytes at most"));
         }

@@ -1,66 +1,72 @@
-//! For how long a node may trust its copy of the users, and when a change is obeyed everywhere.
+//! Leases on each node's copy of the users, and the rule for acknowledging a change.
 //!
-//! The catalog orders the changes. A node does not ask it for each command: twice a second it compares
-//! revisions with the other nodes, and the one with the later revision sends it. Answers of a majority, or one
-//! of the catalog, *confirm* the node's copy for [`LEASE_MS`] from when it asked (Gray and Cheriton, 1989).
+//! The catalog orders all changes, but a node does not query it for each command. Instead, nodes
+//! exchange revisions twice a second, and the node with the newer revision sends its users.
+//! Responses from a majority, or one from the catalog, *confirm* a node's copy for [`LEASE_MS`]
+//! from the time of the request (Gray and Cheriton, 1989).
 //!
-//! A change is acknowledged once all nodes obey it and have it on disk. If some do not answer, a majority
-//! will do, after a wait that outlasts every lease. Any later lease comes from a node that has the change.
+//! A change is acknowledged once all nodes enforce it and have persisted it. If some nodes do not
+//! respond, a majority is enough, after a wait that outlasts every existing lease. Any later lease
+//! involves a node that has the change.
 //!
-//! A node that starts without users may have lost them. It counts for no majority before it has heard a
-//! catalog with copies, or so many nodes that one of every majority is among them.
+//! A node that starts with no stored users may have lost them. It does not count towards a majority
+//! until it has read a replicated catalog, or has caught up with enough nodes to intersect every
+//! majority.
 
 use super::users::{Revision, UsersText};
 use quorate_base::ids::{Millis, NodeId, Now};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How often a node asks, and so for how long clients wait for a round without answers.
+/// The interval between revision exchanges. This is also how long clients wait for a round that
+/// gets no responses.
 pub const ROUND_MS: u64 = 500;
 
-/// For how long answers count.
+/// The time for which a response confirms a node's copy.
 pub const LEASE_MS: u64 = 2_000;
 
-/// After so long every lease has ended, on clocks that differ in speed by a tenth.
-const LEASES_END_MS: u64 = LEASE_MS + LEASE_MS / 4;
+/// The time after which every lease has expired, allowing for clock rates that differ by 10%.
+const LEASE_EXPIRY_WAIT_MS: u64 = LEASE_MS + LEASE_MS / 4;
 
-/// What one node tells another about the users.
+/// The gossip message that nodes exchange about the users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UsersNews {
+pub struct UsersGossip {
     /// The latest revision that the sender has.
     pub known: Revision,
-    /// The latest one that all of its arbiters obey and that is on its disk.
+    /// The latest revision that the sender has persisted and that all its worker threads enforce.
     pub settled: Revision,
-    /// The sender wants an answer. These are its wall clock and its monotonic one.
+    /// The sender's wall and monotonic clock readings, if it requests a response.
     pub asks: Option<(u64, u64)>,
-    /// This answers the question with these clocks.
+    /// The clock readings of the request to which this message responds.
     pub answers: Option<(u64, u64)>,
-    /// The users, for a node that has said that it lacks them.
+    /// The serialised users, included if the recipient reported an older revision.
     pub text: Option<UsersText>,
 }
 
-/// Until when an arbiter may go on without news.
+/// The lease deadlines that a node passes to its worker threads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct UsersTerm {
-    /// No acknowledged change is unknown to it before this moment.
+pub struct LeaseDeadlines {
+    /// The time until which the node's copy is known to contain every acknowledged change.
     pub confirmed_until: Now,
-    /// Before this moment there is no use in waiting: the node has asked in vain.
+    /// The time until which clients should not wait for confirmation, because a recent round has
+    /// already tried to get it.
     pub tried_until: Now,
 }
 
-/// How far a copy of the users can be trusted.
+/// The degree to which a copy of the users can be trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    /// It has every change that was acknowledged.
+    /// The copy contains every acknowledged change.
     Confirmed,
-    /// The node has just started, or has stood still. Clients wait for its next round.
+    /// The node has just started or was paused. Clients wait for its next round.
     Unknown,
-    /// The node reaches no majority. It goes on with what it knows, where that needs no majority.
+    /// The node cannot reach a majority. It continues with its current copy, for operations that
+    /// need no majority.
     CutOff,
 }
 
-impl UsersTerm {
-    /// How it is at a moment.
+impl LeaseDeadlines {
+    /// Returns the freshness of the copy at time `now`.
     #[inline]
     pub fn at(&self, now: Now) -> Freshness {
         match (now.may_be_past(self.confirmed_until), now.may_be_past(self.tried_until)) {
@@ -71,45 +77,47 @@ impl UsersTerm {
     }
 }
 
-/// What a node has heard of the others.
+/// A node's lease state, derived from the responses of other nodes and of the catalog.
 #[derive(Debug)]
 pub struct UsersLease {
-    /// Of each other node: what is settled there, and when the latest question was asked that it has answered.
+    /// For each other node: its durable revision, and the send time of the latest request that it
+    /// responded to.
     others: BTreeMap<NodeId, (Revision, Option<Now>)>,
-    /// This node's own settled revision.
-    settled: Revision,
-    /// When the catalog was asked, the last time that it answered.
+    /// The latest revision that this node enforces and has persisted.
+    durable_revision: Revision,
+    /// The send time of the last catalog request that renewed the lease.
     catalog: Option<Now>,
-    /// While this node may have forgotten a change: the nodes that it has caught up with.
+    /// The nodes that this node has caught up with. `Some` only while this node may have lost a
+    /// change.
     recovering: Option<BTreeSet<NodeId>>,
     has_read_catalog: bool,
-    /// When the round before this one began, and this one.
+    /// The start times of the previous round and the current round.
     rounds: [Option<Now>; 2],
 }
 
-/// A change on its way to all nodes.
+/// The progress of a change that is propagating to all nodes.
 #[derive(Clone, Copy, Debug)]
 pub struct Rollout {
     revision: Revision,
-    /// Since when a majority is known to have it, by the monotonic clock.
+    /// The monotonic time at which a majority was first known to have the change.
     majority_since: Option<u64>,
 }
 
 impl Rollout {
-    /// That of a revision that the catalog has.
+    /// Starts tracking a revision that the catalog has committed.
     pub fn new(revision: Revision) -> Rollout {
         Rollout { revision, majority_since: None }
     }
 }
 
 impl UsersLease {
-    /// That of a node that has found this revision on its disk.
-    pub fn new(others: impl Iterator<Item = NodeId>, settled: Revision) -> UsersLease {
+    /// Creates the lease state for a node that found revision `durable_revision` on its disk.
+    pub fn new(others: impl Iterator<Item = NodeId>, durable_revision: Revision) -> UsersLease {
         let others: BTreeMap<_, _> = others.map(|node| (node, Default::default())).collect();
-        let recovering = (settled.number == 0 && !others.is_empty()).then(BTreeSet::new);
+        let recovering = (durable_revision.number == 0 && !others.is_empty()).then(BTreeSet::new);
         UsersLease {
             others,
-            settled,
+            durable_revision,
             catalog: None,
             recovering,
             has_read_catalog: false,
@@ -117,78 +125,91 @@ impl UsersLease {
         }
     }
 
-    /// Begins a round. Tells whether the catalog is to be asked too: a node that is silent may have died
-    /// between making a change and spreading it, and so may this one before it started.
+    /// Starts a round, and returns whether the catalog must be queried too.
+    ///
+    /// An unresponsive node may have crashed between committing a change and propagating it. So may
+    /// this node, before its restart.
     pub fn begin_round(&mut self, now: Now) -> bool {
         self.rounds = [self.rounds[1], Some(now)];
         let mono = |moment: Option<Now>| moment.map(|moment| moment.mono);
         !self.has_read_catalog
-            || self.others.values().any(|(_, asked)| mono(*asked) < mono(self.rounds[0]))
+            || self
+                .others
+                .values()
+                .any(|(_, requested_at)| mono(*requested_at) < mono(self.rounds[0]))
     }
 
-    /// What this node tells when it has revision `known`; with `asks`, it wants an answer.
-    pub fn news(&self, known: Revision, asks: Option<Now>) -> UsersNews {
+    /// Builds this node's gossip message, given its latest revision `known`. If `asks` is set, the
+    /// message requests a response.
+    pub fn gossip(&self, known: Revision, asks: Option<Now>) -> UsersGossip {
         let asks = asks.map(|now| (now.wall.0, now.mono));
-        UsersNews { known, settled: self.settled, asks, answers: None, text: None }
+        UsersGossip { known, settled: self.durable_revision, asks, answers: None, text: None }
     }
 
-    /// Takes news. `known` is this node's revision after it has read their text.
-    pub fn hear(&mut self, from: NodeId, news: &UsersNews, known: Revision, now: Now) {
-        let Some((settled, asked)) = self.others.get_mut(&from) else { return };
+    /// Handles a gossip message. `known` is this node's revision after it has applied any users in
+    /// the message.
+    pub fn on_gossip(&mut self, from: NodeId, news: &UsersGossip, known: Revision, now: Now) {
+        let Some((settled, requested_at)) = self.others.get_mut(&from) else { return };
         *settled = news.settled;
-        // A question from the future was asked before the machine was started again.
+        // Ignore a request time in the future: the request was sent before the machine rebooted.
         if let Some((wall, mono)) =
             news.answers.filter(|(_, mono)| *mono <= now.mono && news.known <= known)
         {
-            *asked = Some(Now { wall: Millis(wall), mono });
+            *requested_at = Some(Now { wall: Millis(wall), mono });
         }
         let enough = self.others.len() + 2 - self.majority();
         self.recovering
             .take_if(|heard| news.known <= known && heard.insert(from) && heard.len() >= enough);
     }
 
-    /// Whether this node counts for a majority, and so may answer.
-    pub fn vouches(&self) -> bool {
+    /// Returns whether this node counts towards a majority, and may therefore respond to requests.
+    pub fn counts_for_quorum(&self) -> bool {
         self.recovering.is_none()
     }
 
-    /// The catalog has answered what it was asked at this moment. One without copies may have forgotten.
-    pub fn hear_catalog(&mut self, asked: Now, has_copies: bool) {
+    /// Handles the catalog's response to a request sent at `requested_at`. An unreplicated catalog may
+    /// have lost changes, so its response does not renew the lease.
+    pub fn on_catalog_response(&mut self, requested_at: Now, is_replicated: bool) {
         self.has_read_catalog = true;
-        if has_copies {
-            (self.catalog, self.recovering) = (Some(asked), None);
+        if is_replicated {
+            (self.catalog, self.recovering) = (Some(requested_at), None);
         }
     }
 
-    /// This node obeys a revision and has it on disk.
-    pub fn settle(&mut self, revision: Revision) {
-        self.settled = self.settled.max(revision);
+    /// Records that this node enforces `revision` and has persisted it.
+    pub fn mark_durable(&mut self, revision: Revision) {
+        self.durable_revision = self.durable_revision.max(revision);
     }
 
-    /// The latest such revision.
-    pub fn settled(&self) -> Revision {
-        self.settled
+    /// Returns the latest revision that this node enforces and has persisted.
+    pub fn durable_revision(&self) -> Revision {
+        self.durable_revision
     }
 
-    /// What the arbiters are told.
-    pub fn term(&self) -> UsersTerm {
-        let until = |asked: Option<Now>| asked.map_or(Now::default(), |asked| asked.plus(LEASE_MS));
-        let mut answers: Vec<Now> = self.others.values().map(|(_, asked)| until(*asked)).collect();
-        answers.push(Now::default().plus(if self.vouches() { u64::MAX } else { 0 }));
+    /// Returns the current lease deadlines for the worker threads.
+    pub fn deadlines(&self) -> LeaseDeadlines {
+        let until = |requested_at: Option<Now>| {
+            requested_at.map_or(Now::default(), |requested_at| requested_at.plus(LEASE_MS))
+        };
+        let mut answers: Vec<Now> =
+            self.others.values().map(|(_, requested_at)| until(*requested_at)).collect();
+        answers.push(Now::default().plus(if self.counts_for_quorum() { u64::MAX } else { 0 }));
         answers.sort_unstable_by_key(|until| until.mono);
         let by_majority = answers[answers.len() - self.majority()];
         let confirmed_until =
             std::cmp::max_by_key(by_majority, until(self.catalog), |until| until.mono);
-        UsersTerm { confirmed_until, tried_until: until(self.rounds[0]) }
+        LeaseDeadlines { confirmed_until, tried_until: until(self.rounds[0]) }
     }
 
-    /// Whether a change may be acknowledged.
+    /// Returns whether a change may be acknowledged.
     pub fn is_complete(&self, rollout: &mut Rollout, now: Now) -> bool {
-        let settled = self.others.values().map(|(settled, _)| *settled).chain([self.settled]);
+        let settled =
+            self.others.values().map(|(settled, _)| *settled).chain([self.durable_revision]);
         let count = settled.filter(|settled| *settled >= rollout.revision).count();
         count > self.others.len()
             || count >= self.majority()
-                && now.mono >= *rollout.majority_since.get_or_insert(now.mono) + LEASES_END_MS
+                && now.mono
+                    >= *rollout.majority_since.get_or_insert(now.mono) + LEASE_EXPIRY_WAIT_MS
     }
 
     fn majority(&self) -> usize {

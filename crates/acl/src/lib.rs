@@ -1,9 +1,49 @@
-//! Access control: who a client is, and what it may do.
+//! Access control: authenticates clients and checks their permissions.
 //!
-//! The language is that of Redis 7 (<https://redis.io/docs/latest/operate/oss_and_stack/management/security/acl/>).
-//! A [`user::User`] has passwords and [`rights::Rights`]: one [`selector::Selector`] or more, of which one must
-//! allow all of a command. The cluster has one set of [`users::Users`]. Every node obeys its own copy, and
-//! [`lease`] says for how long. `docs/security.md` follows a change step by step.
+//! The rule language is that of [Redis
+//! 7](https://redis.io/docs/latest/operate/oss_and_stack/management/security/acl/). A
+//! [`user::User`] has passwords and [`rights::Rights`], which consist of one or more *selectors*. A
+//! [`selector::Selector`] lists commands, key patterns and channel patterns. A command is allowed
+//! only if a single selector allows it together with all its keys and channels.
+//!
+//! # Example
+//!
+//! ```text
+//! ACL SETUSER app on >secret +@read ~app:* (+set ~cache:*)
+//! ```
+//!
+//! This user has two selectors. `GET app:1` matches the first, and `SET cache:1 x` matches the
+//! second. `SET app:1 x` is denied, because neither selector allows both that command and that key.
+//!
+//! # Distribution
+//!
+//! The cluster has one set of [`users::Users`], versioned by a *revision*. The catalog orders all
+//! changes, but querying it for every command would be too slow. Each node therefore checks
+//! commands against its own copy, which it holds under a [`lease`].
+//!
+//! ```text
+//! ACL SETUSER -> catalog commits revision 8
+//!             -> nodes receive, enforce and persist it
+//!             -> reply, once all nodes have it,
+//!                or a majority has it and older leases have expired
+//! ```
+//!
+//! A node with a valid lease therefore enforces every acknowledged change. A node that cannot reach
+//! a majority continues with its last copy, for operations that need no majority.
+//!
+//! # Modules
+//!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | [`user`], [`password`] | One user, its rules and its password hashes. |
+//! | [`rights`], `selector` | Permission checks. |
+//! | `commands`, `pattern` | Command sets and key patterns for those checks. |
+//! | [`users`], [`edit`] | The cluster's users, and changes to them. |
+//! | [`lease`] | Propagation of changes between nodes. |
+//! | [`denials`], [`replies`] | Error messages, `ACL LOG` and the read-only subcommands. |
+//! | [`throttle`] | Rate limiting of failed logins. |
+//!
+//! `docs/security.md` follows a change step by step.
 
 #![forbid(unsafe_code)]
 
@@ -22,22 +62,23 @@ pub mod throttle;
 pub mod user;
 pub mod users;
 
-/// Why a rule is refused, in Redis's words where it has some.
+/// The reason that a rule is invalid, in Redis's wording where Redis has the same error.
 pub type RuleError = &'static str;
 
 const SYNTAX: RuleError = "Syntax error";
 
-/// Whether a name or a pattern can stand as one word in a line of rules.
+/// Returns whether a name or pattern is a single token in a line of rules, with no whitespace or
+/// NUL.
 fn is_one_word(word: &[u8]) -> bool {
     !word.iter().any(|byte| matches!(byte, 0 | b' ' | b'\t'..=b'\r'))
 }
 
-/// The words of a line.
+/// Splits a line at whitespace.
 fn words(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty())
 }
 
-/// Bytes in small hexadecimal digits.
+/// Encodes bytes as lower-case hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
     let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
     digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()

@@ -1,22 +1,23 @@
-//! Passwords and tokens. Only their digests are kept, and those are compared in constant time.
+//! Hashing of passwords and tokens. Only digests are stored, and they are compared in constant
+//! time.
 
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use std::fmt;
 use subtle::ConstantTimeEq;
 
-/// The SHA-256 of a password, as the rule `#<hash>` has it.
+/// The SHA-256 digest of a password, as used in the rule `#<hash>`.
 #[derive(Clone, Copy, Eq)]
 pub struct PasswordHash([u8; SHA256_OUTPUT_LEN]);
 
 impl PasswordHash {
-    /// The hash of a password.
+    /// Hashes a password.
     pub fn of(password: &[u8]) -> PasswordHash {
         let mut hash = [0; SHA256_OUTPUT_LEN];
         hash.copy_from_slice(digest(&SHA256, password).as_ref());
         PasswordHash(hash)
     }
 
-    /// Reads 64 small hexadecimal digits.
+    /// Parses 64 lower-case hexadecimal digits.
     pub fn parse(hex: &[u8]) -> Option<PasswordHash> {
         let digit = |digit: u8| match digit {
             b'0'..=b'9' => Some(digit - b'0'),
@@ -28,7 +29,7 @@ impl PasswordHash {
         bytes.collect::<Option<Vec<u8>>>()?.try_into().ok().map(PasswordHash)
     }
 
-    /// The same digits.
+    /// Returns the digest as 64 lower-case hexadecimal digits.
     pub fn hex(&self) -> String {
         super::hex(&self.0)
     }
@@ -46,7 +47,7 @@ impl fmt::Debug for PasswordHash {
     }
 }
 
-/// A number that tells texts apart.
+/// Returns a 64-bit fingerprint of `text`: the first eight bytes of its SHA-256 digest.
 pub(super) fn fingerprint(text: &[u8]) -> u64 {
     PasswordHash::of(text).0.first_chunk().copied().map_or(0, u64::from_be_bytes)
 }

@@ -1,12 +1,15 @@
-//! A pattern of keys or channels. Most are a prefix and a star, and most that are tried do not match:
-//! one comparison of eight bytes tells that.
+//! Glob patterns for keys and channels.
+//!
+//! Most patterns are a prefix followed by `*`, and most match attempts fail. A single 8-byte
+//! comparison handles these common cases.
 
 use quorate_store::glob;
 
-/// A longer name matches only a prefix and a star: a search in it would hold the arbiter up.
+/// The maximum name length for general glob matching, which would block the worker thread on longer
+/// names. A longer name matches only patterns of the form `prefix*`.
 const SEARCHED_BYTES_MAX: usize = 64 << 10;
 
-/// A name, with its first bytes as a number.
+/// A name to match, with its first eight bytes packed into an integer.
 #[derive(Clone, Copy)]
 pub(super) struct Candidate<'a> {
     name: &'a [u8],
@@ -24,15 +27,15 @@ impl Candidate<'_> {
     }
 }
 
-/// A pattern as `KEYS` has them, without a zero byte.
+/// A glob pattern with the syntax of `KEYS`. It contains no NUL byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct AclPattern {
-    /// The bytes that every match begins with, eight at most, and the bits that they take.
+    /// Up to eight bytes of the literal prefix, followed by the bitmask that covers them.
     head: u64,
     mask: u64,
-    /// Nothing but a star follows them.
+    /// Whether `head` is followed only by `*`, so that comparing it decides the match.
     head_decides: bool,
-    /// How many bytes stand before the first wildcard.
+    /// The number of bytes before the first special character.
     literal: usize,
     text: Box<[u8]>,
 }

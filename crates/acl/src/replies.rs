@@ -1,6 +1,6 @@
-//! The subcommands of `ACL` that only tell something.
+//! The read-only subcommands of `ACL`.
 
-use super::commands::{CATEGORIES, rows};
+use super::commands::{CATEGORIES, all_specs};
 use super::selector::Selector;
 use super::user::User;
 use super::users::Users;
@@ -9,10 +9,10 @@ use quorate_commands::argv::Argv;
 use quorate_commands::reply::Reply;
 use quorate_commands::{spec, wrong_arity_text};
 
-/// Answers one.
+/// Executes a read-only subcommand and appends its reply.
 ///
 /// # Errors
-/// The error that is its reply.
+/// Returns the error reply for the client.
 pub fn answer(
     query: AclQuery,
     users: &Users,
@@ -26,8 +26,8 @@ pub fn answer(
             let named =
                 CATEGORIES.iter().find(|name| name.as_bytes().eq_ignore_ascii_case(argv.get(2)));
             let named = named.ok_or_else(|| format!("ERR Unknown category '{:.128}'", shown(2)))?;
-            let within =
-                rows().filter(|spec| spec.categories().any(|category| category[1..] == **named));
+            let within = all_specs()
+                .filter(|spec| spec.categories().any(|category| category[1..] == **named));
             list(within.map(spec::full_name), reply);
         }
         AclQuery::Names => list(users.all().keys(), reply),
@@ -43,7 +43,7 @@ pub fn answer(
             let command = argv.tail(3);
             let spec = spec::find(command)
                 .ok_or_else(|| format!("ERR Command '{}' not found", shown(3)))?;
-            if !spec.admits(command.len()) {
+            if !spec.accepts_arity(command.len()) {
                 return Err(wrong_arity_text(&spec::full_name(spec)));
             }
             match user.rights().check(spec, command) {

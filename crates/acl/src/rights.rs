@@ -1,9 +1,9 @@
-//! What a user may do, and the check of one command against that.
+//! A user's permissions, and the check of a command against them.
 //!
-//! The keys that are checked are the keys that the command locks: both come from its row. So no spelling of
-//! the arguments can show the check one key and the command another.
+//! The keys that are checked and the keys that the command locks both come from the command spec.
+//! Crafted arguments therefore cannot make the check see one key while the command uses another.
 
-use super::commands::{INDEX, rows};
+use super::commands::{INDEX, all_specs};
 use super::denials::{Denial, DenialReason};
 use super::selector::Selector;
 use quorate_commands::argv::Argv;
@@ -12,7 +12,8 @@ use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::spec::{self, ADMIN, NO_AUTH, Run, Spec};
 use quorate_pubsub::TopicKind;
 
-/// The selectors of a user. One of them has to allow a command together with all of its keys and channels.
+/// A user's selectors. A single selector must allow a command together with all its keys and
+/// channels.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rights {
     pub(super) root: Selector,
@@ -20,31 +21,32 @@ pub struct Rights {
 }
 
 impl Rights {
-    /// Whether nothing has to be checked.
+    /// Returns whether the user is unrestricted, so that checks can be skipped.
     pub fn allow_everything(&self) -> bool {
         self.selectors().any(Selector::allows_everything)
     }
 
-    /// Whether any command of `@admin` is allowed, which is as good as all.
+    /// Returns whether any `@admin` command is allowed, which is effectively full access.
     pub fn allow_administration(&self) -> bool {
         let mut numbers =
-            rows().filter(|spec| spec.flags & ADMIN != 0).map(|spec| INDEX.number(spec));
+            all_specs().filter(|spec| spec.flags & ADMIN != 0).map(|spec| INDEX.number(spec));
         numbers.any(|number| self.selectors().any(|one| one.allows_command(number, b"")))
     }
 
-    /// The quick check of a command on one key. False says nothing: [`Rights::check`] decides then.
+    /// Checks a single-key command on a fast path. A result of false is inconclusive, and the
+    /// caller must then use [`Rights::check`].
     #[inline]
-    pub fn surely_allow(&self, spec: &Spec, argv: Argv<'_>) -> bool {
+    pub fn fast_path_allows(&self, spec: &Spec, argv: Argv<'_>) -> bool {
         let Run::Data(data) = &spec.run else { return false };
         let (number, key) = (usize::from(data.code.0), argv.get(1));
         let Some(&Some(needed)) = INDEX.single.get(number) else { return false };
         self.root.allows_command(number, key) && self.root.allows_key(key, needed)
     }
 
-    /// Checks a command whose number of words is right.
+    /// Checks a command whose arity has already been validated.
     ///
     /// # Errors
-    /// The reason of the selector that came nearest to allowing it.
+    /// Returns the denial from the selector that came closest to allowing the command.
     pub fn check(&self, spec: &Spec, argv: Argv<'_>) -> Result<(), Denial> {
         if spec.flags & NO_AUTH != 0 {
             return Ok(());
@@ -62,12 +64,12 @@ impl Rights {
         Err(nearest.map_or_else(of_command, |(_, denial)| denial))
     }
 
-    /// Whether a client may stay subscribed to a topic.
+    /// Returns whether a client may stay subscribed to a topic.
     pub fn allow_topic(&self, kind: TopicKind, name: &[u8]) -> bool {
         self.selectors().any(|selector| allows_topic(selector, kind, name))
     }
 
-    /// The rules that give these rights to a new user.
+    /// Returns the rules that grant these permissions to a new user.
     pub fn describe(&self) -> Vec<u8> {
         let mut text = self.root.describe();
         for selector in &self.others {
@@ -81,7 +83,7 @@ impl Rights {
     }
 }
 
-/// The first key that a selector does not allow, behind its place among the keys.
+/// Returns the position and the denial of the first key that `selector` does not allow.
 fn denied_key(
     selector: &Selector,
     number: usize,
@@ -102,7 +104,8 @@ fn denied_key(
     })
 }
 
-/// The same for channels. A client may always unsubscribe.
+/// Returns the position and the denial of the first channel that `selector` does not allow.
+/// Unsubscribing is always allowed.
 fn denied_channel(
     selector: &Selector,
     call: PubSubCall,
@@ -111,7 +114,7 @@ fn denied_channel(
     let (kind, count) = match call {
         PubSubCall::Publish(kind) => (kind, 1),
         PubSubCall::Subscribe(kind) => (kind, argv.len()),
-        PubSubCall::Unsubscribe(_) | PubSubCall::Tell(_) | PubSubCall::Track => return None,
+        PubSubCall::Unsubscribe(_) | PubSubCall::Query(_) | PubSubCall::Track => return None,
     };
     let place = argv.from(1).take(count).position(|name| !allows_topic(selector, kind, name))?;
     Some((place, Denial::new(DenialReason::Channel, argv.get(place + 1))))

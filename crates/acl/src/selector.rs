@@ -1,6 +1,7 @@
-//! A selector: some commands, and the keys and channels on which they are allowed.
+//! Selectors: sets of commands, with the keys and channels on which they are allowed.
 //!
-//! Its description, read as rules, gives the same selector again. Users are stored and sent that way.
+//! Parsing a selector's description as rules yields the same selector. Storage and transmission of
+//! users rely on this round trip.
 
 use super::commands::{CommandSet, INDEX};
 use super::pattern::{AclPattern, Candidate};
@@ -14,13 +15,15 @@ const AFTER_ALL_KEYS: RuleError = "Adding a pattern after the * pattern (or the 
 const AFTER_ALL_CHANNELS: RuleError = "Adding a pattern after the * pattern (or the 'allchannels' flag) is \
     not valid and does not have any effect. Try 'resetchannels' to start with an empty list of channels";
 
-/// A new one allows nothing.
+/// A set of allowed commands, keys and channels. The default allows nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Selector {
     commands: CommandSet,
-    /// Commands that are allowed with one first argument, in small letters.
+    /// The commands that are allowed only with a specific first argument, which is stored in lower
+    /// case.
     first_arguments: Vec<(usize, Vec<u8>)>,
-    /// Whether the rules on commands begin with `+@all`; and the others, the latest one for each name.
+    /// Whether the command rules start with `+@all`. The next field holds the remaining rules, only
+    /// the latest for each name.
     begins_with_all: bool,
     command_rules: Vec<Vec<u8>>,
     all_keys: bool,
@@ -30,7 +33,7 @@ pub(super) struct Selector {
 }
 
 impl Selector {
-    /// Applies a rule on commands, keys or channels.
+    /// Applies a command, key or channel rule.
     pub(super) fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         match &rule.to_ascii_lowercase()[..] {
             b"allkeys" | b"~*" => (self.all_keys, self.keys) = (true, Vec::new()),
@@ -119,7 +122,7 @@ impl Selector {
                 .any(|(of, word)| *of == number && word.eq_ignore_ascii_case(first))
     }
 
-    /// One pattern has to allow all that is `needed`.
+    /// Returns whether a single pattern matches `key` and grants all the `needed` access.
     #[inline]
     pub(super) fn allows_key(&self, key: &[u8], needed: KeyUse) -> bool {
         let key = Candidate::new(key);
@@ -143,7 +146,8 @@ impl Selector {
         self.all_channels || self.channels.iter().any(|pattern| pattern.matches(channel))
     }
 
-    /// A pattern of `PSUBSCRIBE` has to be one of its own, letter by letter.
+    /// Returns whether a `PSUBSCRIBE` pattern is allowed. Unless all channels are allowed, it must
+    /// equal one of the selector's patterns exactly.
     pub(super) fn allows_pattern(&self, pattern: &[u8]) -> bool {
         self.all_channels || self.channels.iter().any(|own| own.text() == pattern)
     }
@@ -158,7 +162,7 @@ impl Selector {
             let sign: &[u8] = match *allowed {
                 KeyUse::READ => b"%R~",
                 KeyUse::WRITE => b"%W~",
-                // No pattern could follow `~*`.
+                // Avoid `~*`, because the parser rejects any pattern that follows it.
                 _ if pattern.text() == b"*" => b"%RW~",
                 _ => b"~",
             };
@@ -172,7 +176,7 @@ impl Selector {
         rules.chain(self.all_channels.then(|| b"&*".to_vec())).collect()
     }
 
-    /// All of its rules, as `ACL LIST` has them.
+    /// Returns all the selector's rules in the format of `ACL LIST`.
     pub(super) fn describe(&self) -> Vec<u8> {
         let reset = Vec::from_iter((!self.all_channels).then(|| b"resetchannels".to_vec()));
         [self.key_rules(), reset, self.channel_rules(), self.command_rules()].concat().join(&b' ')

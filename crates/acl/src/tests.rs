@@ -1,7 +1,8 @@
-//! Rules against odd spellings, declarations against commands, and leases under a seed.
+//! Tests of rules against crafted arguments, of declarations combined with ACL commands, and of
+//! leases in a seeded simulation.
 
 use super::edit::UsersEdit;
-use super::lease::{Freshness, Rollout, UsersLease, UsersNews};
+use super::lease::{Freshness, Rollout, UsersGossip, UsersLease};
 use super::pattern::{AclPattern, Candidate};
 use super::user::{User, UserError};
 use super::users::{Revision, UserMap, Users};
@@ -20,7 +21,7 @@ fn allows(rules: &str, command: &str) -> bool {
 }
 
 #[test]
-fn no_spelling_hides_a_key() {
+fn crafted_arguments_cannot_hide_a_key() {
     for command in [
         "sort a store secret by store alpha",
         "sort a store a store secret",
@@ -60,7 +61,7 @@ fn only_administrators_may_restore_native_formats() {
 
 proptest! {
     #[test]
-    fn a_stored_user_is_read_back(
+    fn user_rules_round_trip(
         rules in prop::collection::vec(
             r"\(?(~|%R~|%W~|&|\+get\||\+@all|-@all|\+get|-get|\+@read|reset|>)[a*() \x0b\x0c]{0,2}\)?",
             0..12,
@@ -75,7 +76,7 @@ proptest! {
 }
 
 #[test]
-fn a_user_cannot_grow_beyond_what_is_read_again() {
+fn largest_user_can_still_be_parsed() {
     let mut user = User::new(b"u").unwrap();
     while let Ok(larger) = user.with([&b"(+get ~a ~b ~c ~d ~e ~f ~g ~h)"[..]]) {
         user = larger;
@@ -86,7 +87,7 @@ fn a_user_cannot_grow_beyond_what_is_read_again() {
 
 proptest! {
     #[test]
-    fn the_quick_match_is_the_match_of_keys(begin in "a{0,10}", pattern in r"[ab*?\[\]\\]{0,4}", key in "a{0,11}[ab\\x00*]{0,3}") {
+    fn fast_pattern_match_agrees_with_glob(begin in "a{0,10}", pattern in r"[ab*?\[\]\\]{0,4}", key in "a{0,11}[ab\\x00*]{0,3}") {
         let (pattern, key) = ((begin + &pattern).into_bytes(), key.as_bytes());
         prop_assert_eq!(AclPattern::new(&pattern).matches(Candidate::new(key)), glob::matches(&pattern, key, false));
     }
@@ -118,7 +119,7 @@ fn only_an_edited_declaration_changes_a_user() {
 }
 
 #[test]
-fn a_file_that_was_loaded_and_saved_over_elsewhere_is_no_news() {
+fn file_already_loaded_elsewhere_is_not_reapplied() {
     let file = |names: &[&[u8]]| -> UserMap {
         names.iter().map(|name| ((*name).into(), Arc::new(User::new(name).unwrap()))).collect()
     };
@@ -141,30 +142,34 @@ fn a_file_that_was_loaded_and_saved_over_elsewhere_is_no_news() {
 }
 
 #[test]
-fn a_node_that_has_lost_its_users_and_a_stale_one_are_no_majority() {
+fn wiped_node_and_stale_node_do_not_form_a_quorum() {
     let (now, stale) = (Now::default().plus(1), Revision { number: 1, fingerprint: 0 });
     let mut wiped = UsersLease::new([1, 3].map(NodeId).into_iter(), Revision::default());
-    let answer = UsersNews { answers: Some((1, 1)), ..wiped.news(stale, None) };
-    wiped.hear(NodeId(3), &answer, stale, now);
-    wiped.hear_catalog(now, false);
-    assert_eq!((wiped.vouches(), wiped.term().at(now)), (false, Freshness::Unknown));
-    wiped.hear(NodeId(1), &answer, stale, now);
-    assert_eq!((wiped.vouches(), wiped.term().at(now)), (true, Freshness::Confirmed));
+    let answer = UsersGossip { answers: Some((1, 1)), ..wiped.gossip(stale, None) };
+    wiped.on_gossip(NodeId(3), &answer, stale, now);
+    wiped.on_catalog_response(now, false);
+    assert_eq!((wiped.counts_for_quorum(), wiped.deadlines().at(now)), (false, Freshness::Unknown));
+    wiped.on_gossip(NodeId(1), &answer, stale, now);
+    assert_eq!(
+        (wiped.counts_for_quorum(), wiped.deadlines().at(now)),
+        (true, Freshness::Confirmed)
+    );
 }
 
-/// Five nodes whose news is late or lost. Tells whether one was confirmed without an acknowledged change.
-/// `haste` is by how much a node overstates the time for which a change has waited.
-fn serves_stale_users(seed: u64, haste: u64) -> bool {
-    let mut dice = rand_chacha::ChaCha8Rng::seed_from_u64(seed);
-    let mut below = |bound: u64| dice.next_u64() % bound;
+/// Simulates five nodes with delayed and lost gossip. Returns whether any node held a valid lease
+/// while missing an acknowledged change. `speedup` is the factor by which a node overstates how long
+/// a change has waited.
+fn serves_stale_users(seed: u64, speedup: u64) -> bool {
+    let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(seed);
+    let mut below = |bound: u64| rng.next_u64() % bound;
     let others = |own: usize| (0..5).filter(move |other| *other != own);
     let id = |node: usize| NodeId(node as u16);
     let mut nodes: Vec<_> =
         (0..5).map(|own| UsersLease::new(others(own).map(id), Revision::default())).collect();
-    let (mut under_way, mut side): (Vec<(u64, usize, usize, UsersNews)>, _) = (Vec::new(), 0);
+    let (mut in_flight, mut side): (Vec<(u64, usize, usize, UsersGossip)>, _) = (Vec::new(), 0);
     let (mut acknowledged, mut change) = (Revision::default(), None);
     for ms in (0..120_000).step_by(50) {
-        // Each clock has a beginning and a pace of its own.
+        // Each node's clock has its own offset and rate.
         let now = |node: usize| {
             Now::default().plus(node as u64 * 7_000 + ms * (96 + 2 * node as u64) / 100)
         };
@@ -173,27 +178,28 @@ fn serves_stale_users(seed: u64, haste: u64) -> bool {
         }
         for from in (0..5).filter(|_| ms % 500 == 0) {
             nodes[from].begin_round(now(from));
-            let news = nodes[from].news(nodes[from].settled(), Some(now(from)));
-            under_way.extend(others(from).map(|to| (ms + below(300), from, to, news.clone())));
+            let news = nodes[from].gossip(nodes[from].durable_revision(), Some(now(from)));
+            in_flight.extend(others(from).map(|to| (ms + below(300), from, to, news.clone())));
         }
-        let arrived: Vec<_> = under_way.extract_if(.., |(due, ..)| *due <= ms).collect();
+        let arrived: Vec<_> = in_flight.extract_if(.., |(due, ..)| *due <= ms).collect();
         for (_, from, to, news) in
             arrived.into_iter().filter(|(_, from, to, _)| (side >> from ^ side >> to) & 1 == 0)
         {
-            nodes[to].settle(news.known);
-            let known = nodes[to].settled();
-            nodes[to].hear(id(from), &news, known, now(to));
-            let answer = UsersNews { answers: news.asks, ..nodes[to].news(known, None) };
-            under_way.extend(news.asks.map(|_| (ms + below(1_500), to, from, answer)));
+            nodes[to].mark_durable(news.known);
+            let known = nodes[to].durable_revision();
+            nodes[to].on_gossip(id(from), &news, known, now(to));
+            let answer = UsersGossip { answers: news.asks, ..nodes[to].gossip(known, None) };
+            in_flight.extend(news.asks.map(|_| (ms + below(1_500), to, from, answer)));
         }
         let next = Revision { number: acknowledged.number + 1, fingerprint: 0 };
         let (node, rollout) = change.get_or_insert_with(|| (below(5) as usize, Rollout::new(next)));
-        nodes[*node].settle(next);
-        if nodes[*node].is_complete(rollout, Now::default().plus(now(*node).mono * haste)) {
+        nodes[*node].mark_durable(next);
+        if nodes[*node].is_complete(rollout, Now::default().plus(now(*node).mono * speedup)) {
             (acknowledged, change) = (next, None);
         }
-        let is_confirmed = |node: usize| nodes[node].term().at(now(node)) == Freshness::Confirmed;
-        if (0..5).any(|node| is_confirmed(node) && nodes[node].settled() < acknowledged) {
+        let is_confirmed =
+            |node: usize| nodes[node].deadlines().at(now(node)) == Freshness::Confirmed;
+        if (0..5).any(|node| is_confirmed(node) && nodes[node].durable_revision() < acknowledged) {
             return true;
         }
     }

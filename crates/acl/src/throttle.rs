@@ -1,53 +1,59 @@
-//! Slows the guessing of passwords: the generic cell rate algorithm (ITU-T I.371) over failed logins.
+//! Slows down password guessing by applying the generic cell rate algorithm (ITU-T I.371) to failed
+//! logins.
 //!
-//! An attempt waits *before* its password is looked at. If only refusals were late, a guesser would take
-//! silence for a refusal and try the next password over another connection.
+//! An attempt is delayed *before* its password is checked. If only rejections were delayed, an
+//! attacker would treat a slow reply as a rejection and try the next password on another
+//! connection.
 
 use super::password::fingerprint;
 use std::collections::BTreeMap;
 
-/// After so many failures at once, a source has one attempt in this time.
+/// The number of failures allowed in a burst. After that, a source gets one attempt per
+/// `INTERVAL_MS`.
 const BURST: u64 = 5;
 const INTERVAL_MS: u64 = 200;
 
-/// Names fall into so many classes. One application's old password seldom slows another user of its host,
-/// and made-up names take no more room than this.
+/// The number of classes into which user names are hashed. One application's outdated password then
+/// rarely slows other users on its host, and invented names cannot use unbounded memory.
 const NAME_CLASSES: u64 = 64;
 
-/// Sources that are told apart. All further ones count as one.
+/// The maximum number of sources tracked separately. All further sources share one entry.
 const SOURCES_MAX: usize = 1 << 14;
 
-/// Where attempts come from, and for which name.
+/// The origin of login attempts: a network and a user name class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LoginSource(u128, u64);
 
 impl LoginSource {
-    /// Attempts for a name from a network, which is given as a number.
+    /// Creates the source for logins as `name` from `network`, an address prefix given as an
+    /// integer.
     pub fn new(network: u128, name: &[u8]) -> LoginSource {
         LoginSource(network, fingerprint(name) % NAME_CLASSES)
     }
 }
 
-/// For each source that has failed: when it is forgiven, in monotonic ms.
+/// A rate limiter for logins. For each source with recent failures, it stores the monotonic time in
+/// milliseconds at which the penalty expires.
 #[derive(Debug, Default)]
 pub struct LoginThrottle(BTreeMap<LoginSource, u64>);
 
 impl LoginThrottle {
-    /// For how many ms a source has to wait before it asks again; 0 if it may try now.
+    /// Returns the milliseconds that `source` must wait before checking again, or 0 if it may
+    /// attempt a login now.
     pub fn delay(&self, source: LoginSource, now_ms: u64) -> u64 {
-        let forgiven = self.0.get(&self.counted_as(source)).copied().unwrap_or(0);
-        forgiven.saturating_sub(now_ms + (BURST - 1) * INTERVAL_MS)
+        let expires_at = self.0.get(&self.counted_as(source)).copied().unwrap_or(0);
+        expires_at.saturating_sub(now_ms + (BURST - 1) * INTERVAL_MS)
     }
 
-    /// An attempt has failed.
+    /// Records a failed attempt.
     pub fn fail(&mut self, source: LoginSource, now_ms: u64) {
-        let forgiven = self.0.entry(self.counted_as(source)).or_default();
-        *forgiven = now_ms.max(*forgiven) + INTERVAL_MS;
+        let expires_at = self.0.entry(self.counted_as(source)).or_default();
+        *expires_at = now_ms.max(*expires_at) + INTERVAL_MS;
     }
 
-    /// Forgets the sources that are forgiven.
+    /// Removes the sources whose penalty has expired.
     pub fn expire(&mut self, now_ms: u64) {
-        self.0.retain(|_, forgiven| *forgiven > now_ms);
+        self.0.retain(|_, expires_at| *expires_at > now_ms);
     }
 
     fn counted_as(&self, source: LoginSource) -> LoginSource {

@@ -1,4 +1,4 @@
-//! A user, and the rules of `ACL SETUSER` that make one.
+//! A user, and the `ACL SETUSER` rules that define it.
 
 use super::password::PasswordHash;
 use super::rights::Rights;
@@ -6,44 +6,45 @@ use super::selector::Selector;
 use super::{RuleError, SYNTAX, is_one_word, words};
 use std::sync::Arc;
 
-/// The user of a connection that has not logged in.
+/// The name of the user that an unauthenticated connection acts as.
 pub const DEFAULT: &[u8] = b"default";
 
-/// The most rules that a user has, and their bytes. Each command may have to go through all of them.
+/// The maximum number and total size of a user's rules. Checking a command may scan all of them.
 const RULES_MAX: usize = 1024;
 const RULES_BYTES_MAX: usize = 32 << 10;
 const NAME_BYTES_MAX: usize = 256;
 
 const NO_HASH: RuleError = "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters";
 
-/// A user. It is never changed: rules make another one.
+/// An immutable user. Applying rules creates a new one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
     name: Arc<[u8]>,
     is_on: bool,
     takes_any_password: bool,
-    /// Kept to be shown. Payloads of `RESTORE` are checked whatever it says.
+    /// The `sanitize-payload` flag, stored only for display. `RESTORE` payloads are always
+    /// validated.
     sanitizes: Option<bool>,
     passwords: Vec<PasswordHash>,
     rights: Rights,
     restrictions: Arc<[u8]>,
 }
 
-/// Why rules make no user.
+/// The reason that a user definition is invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UserError {
-    /// Its name cannot stand in a line of rules.
+    /// The name contains whitespace or NUL.
     Name,
-    /// The rule at this place, counted from 1, is refused.
+    /// An invalid rule: its 1-based position, its text and the reason.
     Rule(usize, Vec<u8>, RuleError),
-    /// A selector begins with this word and does not end.
+    /// The selector that starts with this token has no closing parenthesis.
     Unclosed(Vec<u8>),
-    /// It would be too large.
+    /// The name or the rules are outside the size limits.
     TooLarge,
 }
 
 impl UserError {
-    /// For the client that has sent the rules, in Redis's words.
+    /// Returns the error reply for the client that sent the rules, in Redis's wording.
     pub fn reply(&self) -> String {
         let shown = String::from_utf8_lossy;
         match self {
@@ -57,7 +58,8 @@ impl UserError {
         }
     }
 
-    /// For a log. It repeats no rule: a mistyped one may be a password.
+    /// Returns a message that is safe to log. It quotes no rule, because a mistyped rule may
+    /// contain a password.
     pub fn without_secrets(&self) -> String {
         match self {
             UserError::Name => "Usernames can't contain spaces or null characters".into(),
@@ -72,10 +74,10 @@ impl UserError {
 }
 
 impl User {
-    /// A user that is off and may do nothing.
+    /// Creates a disabled user with no permissions.
     ///
     /// # Errors
-    /// When the name is none.
+    /// Fails if the name is invalid.
     pub fn new(name: &[u8]) -> Result<User, UserError> {
         if !is_one_word(name) {
             return Err(UserError::Name);
@@ -86,18 +88,19 @@ impl User {
         User { name: name.into(), ..User::default() }.with([])
     }
 
-    /// A new user with a line of rules.
+    /// Creates a user from a line of rules.
     ///
     /// # Errors
-    /// As [`User::new`] and [`User::with`].
+    /// See [`User::new`] and [`User::with`].
     pub fn parse(name: &[u8], rules: &[u8]) -> Result<User, UserError> {
         User::new(name)?.with(words(rules))
     }
 
-    /// This user after some rules. A selector may be one rule, or spread over several.
+    /// Returns a copy of this user with `rules` applied. A selector may be one item or span
+    /// several.
     ///
     /// # Errors
-    /// With the first rule that is refused.
+    /// Fails on the first invalid rule, or if the rules exceed the size limits.
     pub fn with<'r>(&self, rules: impl IntoIterator<Item = &'r [u8]>) -> Result<User, UserError> {
         let rules: Vec<&[u8]> = rules.into_iter().take(RULES_MAX + 1).collect();
         check_size(&rules)?;
@@ -105,7 +108,7 @@ impl User {
         for (place, rule) in (1..).zip(join_selectors(&rules)?) {
             user.apply(&rule).map_err(|why| UserError::Rule(place, rule, why))?;
         }
-        // What is stored has to be read again.
+        // The serialised rules must be within the limits too, or they could not be parsed again.
         check_size(&[&user.rules()])?;
         let is_free = user.rights.allow_everything();
         user.restrictions = if is_free { Arc::default() } else { user.rights.describe().into() };
@@ -133,7 +136,7 @@ impl User {
             [b'(', .., b')'] => {
                 let mut selector = Selector::default();
                 for rule in words(&rule[1..rule.len() - 1]) {
-                    // In a line of rules it would end the selector.
+                    // Once serialised, this rule would close the selector early.
                     if rule.ends_with(b")") {
                         return Err(SYNTAX);
                     }
@@ -161,33 +164,35 @@ impl User {
         Ok(())
     }
 
-    /// Its name.
+    /// Returns the user's name.
     pub fn name(&self) -> &Arc<[u8]> {
         &self.name
     }
 
-    /// What it may do.
+    /// Returns the user's permissions.
     #[inline]
     pub fn rights(&self) -> &Rights {
         &self.rights
     }
 
-    /// Its rights as rules, to be sent with its scripts. Empty if it may do everything.
+    /// Returns the user's permissions as rules, to be sent with script calls. Empty if the user is
+    /// unrestricted.
     pub fn restrictions(&self) -> &Arc<[u8]> {
         &self.restrictions
     }
 
-    /// Whether it has the rule `nopass`.
+    /// Returns whether the user has the `nopass` rule.
     pub fn takes_any_password(&self) -> bool {
         self.takes_any_password
     }
 
-    /// Whether it has the rule `on`.
+    /// Returns whether the user is enabled by the `on` rule.
     pub fn is_on(&self) -> bool {
         self.is_on
     }
 
-    /// Whether a client may log in with this password, or without one. All passwords are compared.
+    /// Returns whether a client may log in with `password`, where `None` means no password.
+    /// Compares all passwords, so that timing does not reveal which one matched.
     pub fn accepts(&self, password: Option<PasswordHash>) -> bool {
         let is_known =
             self.passwords.iter().fold(false, |found, known| found | (Some(*known) == password));
@@ -208,7 +213,7 @@ impl User {
         flags
     }
 
-    /// The rules that make it of a new user.
+    /// Returns the rules that recreate this user from a new one.
     pub fn rules(&self) -> Vec<u8> {
         let hashes: Vec<String> =
             self.passwords.iter().map(|hash| format!(" #{}", hash.hex())).collect();
@@ -221,7 +226,7 @@ impl User {
         .concat()
     }
 
-    /// Its line in `ACL LIST` and in an ACL file.
+    /// Returns the user's line for `ACL LIST` and ACL files.
     pub fn line(&self) -> Vec<u8> {
         [b"user ", &self.name[..], b" ", &self.rules()].concat()
     }
@@ -233,7 +238,7 @@ fn check_size(rules: &[&[u8]]) -> Result<(), UserError> {
     if fits { Ok(()) } else { Err(UserError::TooLarge) }
 }
 
-/// Makes one rule of the words from `(` to `)`.
+/// Joins the tokens from `(` to `)` into a single rule.
 fn join_selectors(mut rest: &[&[u8]]) -> Result<Vec<Vec<u8>>, UserError> {
     let mut rules = Vec::new();
     while let Some(first) = rest.first() {

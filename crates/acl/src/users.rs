@@ -1,15 +1,18 @@
-//! All users of a cluster, as of one revision.
+//! All users of a cluster at one revision.
 //!
-//! Users come from two sides: the configuration declares some, and `ACL SETUSER` changes them. The later
-//! word stands. For that it is remembered what each node has declared. A node that starts with the same
-//! declarations changes nothing; one whose declaration of a user was edited changes that user alone.
+//! Users have two sources: a node's configuration *declares* some, and `ACL SETUSER` changes them
+//! at run time. The most recent change wins. To detect configuration changes, the state records a
+//! fingerprint of each node's declarations. A node that restarts with the same declarations changes
+//! nothing. If one user's declaration was edited, only that user changes.
+//!
+//! The serialised form is:
 //!
 //! ```text
 //! revision 7
 //! user app on #9f86… ~app:* resetchannels -@all +@read
-//! declared 2 app 5c1f…     what node 2 has declared; node 0 stands for the latest of any node
-//! overtaken 2 77b0…        all declarations of another node, which node 2 has not had yet
-//! created app 3            the revision since which there is this user
+//! declared 2 app 5c1f…   node 2's declaration of app; node 0 means the latest applied
+//! overtaken 2 77b0…      another node's full declarations, which node 2 has not loaded yet
+//! created app 3          the revision that created this user
 //! ```
 
 use super::password::{PasswordHash, fingerprint};
@@ -21,30 +24,34 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-/// Bytes of the rules of all users. They are read in one turn of an arbiter.
+/// The maximum total size of all users' rules. It is limited because parsing them blocks a worker
+/// thread.
 pub const USERS_BYTES_MAX: usize = 1 << 20;
 
-/// In the place of a node: the declarations that were applied last.
+/// The pseudo node ID under which the most recently applied declarations are stored.
 const LATEST: NodeId = NodeId(0);
 
-/// So many versions of the declarations are remembered that a node has not had.
-const OVERTAKEN_MAX: usize = 32;
+/// The maximum number of already applied declaration versions remembered for a node that has not
+/// loaded them yet.
+const ALREADY_APPLIED_MAX: usize = 32;
 
-/// Users by their names.
+/// Users by name.
 pub type UserMap = BTreeMap<Arc<[u8]>, Arc<User>>;
 
 type Fingerprints = BTreeMap<Arc<[u8]>, u64>;
 
-/// Orders the states of the users.
+/// The version of the users. Revisions are totally ordered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Revision {
-    /// Counts the changes.
+    /// The number of changes so far.
     pub number: u64,
-    /// Decides between two states of one number: a catalog in memory forgets which numbers it has given.
+    /// A tie-breaker between states with the same number. An in-memory catalog may reuse numbers
+    /// after a restart.
     pub fingerprint: u64,
 }
 
-/// Users as they are stored and sent. It is not shown, for it has the hashes of passwords.
+/// The serialised users, for storage and transmission. `Debug` omits the contents, which include
+/// password hashes.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsersText(#[serde(with = "serde_bytes")] pub Vec<u8>);
 
@@ -54,25 +61,26 @@ impl fmt::Debug for UsersText {
     }
 }
 
-/// The users. `default` is always among them.
+/// The cluster's users, which always include `default`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Users {
     revision: Revision,
     by_name: UserMap,
     declared: BTreeMap<NodeId, Fingerprints>,
-    /// Declarations that are no news when this node comes to have them, the oldest first.
-    overtaken: BTreeMap<NodeId, Vec<u64>>,
+    /// For each node, the fingerprints of declarations that were already applied through another
+    /// node, oldest first. Loading one of them later changes no user.
+    already_applied: BTreeMap<NodeId, Vec<u64>>,
     created: BTreeMap<Arc<[u8]>, u64>,
 }
 
 impl Default for Users {
-    /// Those of a new cluster: `default` needs no password and may do everything.
+    /// Returns the users of a new cluster: only `default`, with no password and full access.
     fn default() -> Users {
         let mut users = Users {
             revision: Revision::default(),
             by_name: UserMap::new(),
             declared: BTreeMap::new(),
-            overtaken: BTreeMap::new(),
+            already_applied: BTreeMap::new(),
             created: BTreeMap::new(),
         };
         users.replace(&UserMap::new());
@@ -81,7 +89,7 @@ impl Default for Users {
 }
 
 impl Users {
-    /// Reads what [`Users::text`] has written. None if it is damaged.
+    /// Parses the output of [`Users::text`]. Returns `None` if it is malformed.
     pub fn parse(text: &[u8]) -> Option<Users> {
         let number =
             |word: &[u8], radix| u64::from_str_radix(str::from_utf8(word).ok()?, radix).ok();
@@ -100,7 +108,7 @@ impl Users {
                 }
                 [b"overtaken", node, print] => {
                     let node = NodeId(number(node, 10)?.try_into().ok()?);
-                    users.overtaken.entry(node).or_default().push(number(print, 16)?);
+                    users.already_applied.entry(node).or_default().push(number(print, 16)?);
                 }
                 [b"created", name, at] => drop(users.created.insert(name.into(), number(at, 10)?)),
                 _ => return None,
@@ -109,7 +117,7 @@ impl Users {
         users.get(DEFAULT).is_some().then_some(users)
     }
 
-    /// All of it as text.
+    /// Serialises the complete state.
     pub fn text(&self) -> UsersText {
         let mut text = format!("revision {}\n", self.revision.number).into_bytes();
         text.extend(self.acl_file());
@@ -125,7 +133,7 @@ impl Users {
                 );
             }
         }
-        for (node, prints) in &self.overtaken {
+        for (node, prints) in &self.already_applied {
             text.extend(
                 prints
                     .iter()
@@ -138,42 +146,43 @@ impl Users {
         UsersText(text)
     }
 
-    /// The users alone, as Redis writes them to a file.
+    /// Serialises only the users, in the format of a Redis ACL file.
     pub fn acl_file(&self) -> Vec<u8> {
         self.by_name.values().flat_map(|user| user.line().into_iter().chain(*b"\n")).collect()
     }
 
-    /// Which state this is.
+    /// Returns the current revision.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// The user of a name.
+    /// Returns the user with this name.
     pub fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
         self.by_name.get(name)
     }
 
-    /// Whether the user of a name was removed and made anew since `earlier`.
+    /// Returns whether the named user was deleted and recreated since `earlier`.
     pub fn has_replaced(&self, name: &[u8], earlier: &Users) -> bool {
         self.created.get(name).zip(earlier.created.get(name)).is_some_and(|(now, then)| now != then)
     }
 
-    /// All users.
+    /// Returns all users.
     pub fn all(&self) -> &UserMap {
         &self.by_name
     }
 
-    /// The user of a name, if a client may log in so.
+    /// Returns the named user if it is enabled and accepts `password`.
     pub fn authenticate(&self, name: &[u8], password: Option<PasswordHash>) -> Option<&Arc<User>> {
         self.get(name).filter(|user| user.accepts(password))
     }
 
-    /// Whether a client may do everything without a password. Then no other user protects anything.
+    /// Returns whether a client has full access without a password, in which case the other users
+    /// provide no protection.
     pub fn are_open(&self) -> bool {
         self.authenticate(DEFAULT, None).is_some_and(|user| user.rights().allow_everything())
     }
 
-    /// Applies what a node declares, as far as that is news.
+    /// Applies a node's declarations, skipping those that have already been applied.
     pub fn declare(&mut self, node: NodeId, declared: &UserMap) {
         let before = self.declared.get(&node).cloned().unwrap_or_default();
         let now = fingerprints(declared);
@@ -181,11 +190,11 @@ impl Users {
             return;
         }
         let mut latest = self.declared.get(&LATEST).cloned().unwrap_or_default();
-        let mut overtaken = self.overtaken.remove(&node).unwrap_or_default();
+        let mut overtaken = self.already_applied.remove(&node).unwrap_or_default();
         let print = fingerprint_of_all(&now);
         if let Some(at) = overtaken.iter().rposition(|known| *known == print) {
             let later = overtaken.split_off(at + 1);
-            self.overtaken.extend((!later.is_empty()).then_some((node, later)));
+            self.already_applied.extend((!later.is_empty()).then_some((node, later)));
             return self.remember(node, now, latest);
         }
         for name in before.keys().chain(now.keys()).collect::<BTreeSet<_>>() {
@@ -198,31 +207,32 @@ impl Users {
             latest.extend(now.get(name).map(|print| (name.clone(), *print)));
         }
         self.remember(node, now, latest);
-        self.keep_default();
+        self.ensure_default();
     }
 
-    /// Notes that a node declares these users from now on, and changes none.
-    pub(super) fn note_declared(&mut self, node: NodeId, declared: &UserMap) {
+    /// Records a node's new declarations without changing any user.
+    pub(super) fn record_declared(&mut self, node: NodeId, declared: &UserMap) {
         let now = fingerprints(declared);
-        self.overtaken.remove(&node);
+        self.already_applied.remove(&node);
         self.remember(node, now.clone(), now);
     }
 
-    /// The same for a file that the node has written itself. That may be done often, and must not push
-    /// out the memory of files that an operator has handed to all nodes.
-    pub(super) fn note_saved(&mut self, node: NodeId, saved: &UserMap) {
-        let mut long = self.overtaken.clone();
-        long.retain(|other, prints| *other != node && prints.len() >= OVERTAKEN_MAX / 2);
-        self.note_declared(node, saved);
-        self.overtaken.append(&mut long);
+    /// Records a file that the node wrote itself with `ACL SAVE` as its declarations. Saves may be
+    /// frequent, so they must not evict the fingerprints of files that an operator distributed to
+    /// all nodes.
+    pub(super) fn record_saved(&mut self, node: NodeId, saved: &UserMap) {
+        let mut long = self.already_applied.clone();
+        long.retain(|other, prints| *other != node && prints.len() >= ALREADY_APPLIED_MAX / 2);
+        self.record_declared(node, saved);
+        self.already_applied.append(&mut long);
     }
 
     fn remember(&mut self, node: NodeId, own: Fingerprints, latest: Fingerprints) {
         if !self.declared.get(&LATEST).into_iter().flatten().eq(&latest) {
             for other in self.declared.keys().filter(|other| ![node, LATEST].contains(other)) {
-                let overtaken = self.overtaken.entry(*other).or_default();
+                let overtaken = self.already_applied.entry(*other).or_default();
                 overtaken.push(fingerprint_of_all(&own));
-                overtaken.drain(..overtaken.len().saturating_sub(OVERTAKEN_MAX));
+                overtaken.drain(..overtaken.len().saturating_sub(ALREADY_APPLIED_MAX));
             }
         }
         self.declared.extend([(node, own), (LATEST, latest)]);
@@ -231,7 +241,7 @@ impl Users {
 
     pub(super) fn replace(&mut self, all: &UserMap) {
         self.by_name = all.clone();
-        self.keep_default();
+        self.ensure_default();
     }
 
     pub(super) fn put(&mut self, user: User) {
@@ -242,7 +252,7 @@ impl Users {
         self.by_name.remove(name).is_some()
     }
 
-    /// Makes it the next revision.
+    /// Advances to the next revision.
     pub(super) fn advance(&mut self) {
         let number = self.revision.number.saturating_add(1);
         let since = |name| self.created.get(name).copied().unwrap_or(number);
@@ -251,7 +261,7 @@ impl Users {
         self.revision.fingerprint = fingerprint(&self.text().0);
     }
 
-    fn keep_default(&mut self) {
+    fn ensure_default(&mut self) {
         if self.get(DEFAULT).is_none()
             && let Ok(open) = User::parse(DEFAULT, b"on nopass ~* &* +@all")
         {

@@ -1,54 +1,55 @@
-//! What can go wrong, sorted by who must act.
+//! Errors that an operator must resolve.
 //!
-//! What a client did wrong is not here: it is a reply in Redis's words, made where it is found.
+//! Client errors are not represented here. The code that detects one writes a Redis error reply
+//! directly.
 
 use crate::ids::NodeId;
 use std::path::PathBuf;
 use std::{fmt, io};
 
-/// The crate's error.
+/// An error that requires action by the operator.
 #[derive(Debug)]
 pub enum Error {
-    /// The operator: `cluster.yaml` says something impossible. The text names file, line and field.
+    /// `cluster.yaml` is invalid. The message names the file, line and field.
     Config(String),
-    /// The operator: the command line says something impossible.
+    /// The command-line arguments are invalid.
     Arguments(String),
-    /// The operator: a port cannot be listened on.
-    Listen(Listen),
-    /// The operator: the machine refuses something else; the text says what was tried.
+    /// The node cannot listen on a port.
+    ListenError(ListenError),
+    /// Any other I/O error. The string describes the operation that failed.
     Io(String, io::Error),
-    /// The operator: the disk is full. There is a way on once there is room.
-    Full(Full),
-    /// The operator: a file holds what was not written there. Nothing is served from it.
+    /// The disk is full. The node can continue once space has been freed.
+    DiskFull(DiskFull),
+    /// A file is corrupt. No data is served from it.
     Corrupt(Corrupt),
-    /// The operator: the data directory belongs to another node, is in use, or is none. The text
-    /// names it and says why.
+    /// The data directory belongs to another node, is in use, or is not a data directory. The
+    /// message gives the path and the reason.
     Directory(String),
 }
 
-/// A port that cannot be listened on.
+/// A failure to listen on a port.
 #[derive(Debug)]
-pub struct Listen {
-    /// The node that wants it.
+pub struct ListenError {
+    /// The node that tried to listen.
     pub node: NodeId,
-    /// What for: `client`, `peer` or `http`.
+    /// The service that uses the port: `client`, `peer` or `http`.
     pub service: &'static str,
-    /// The host it binds to.
+    /// The bind address.
     pub host: String,
     /// The port.
     pub port: u16,
-    /// What the machine said.
+    /// The error from the operating system.
     pub cause: io::Error,
 }
 
-/// A disk without room for what must be written.
+/// A write that failed because the disk is full.
 #[derive(Debug)]
-pub struct Full {
-    /// The file that had to grow.
+pub struct DiskFull {
+    /// The file that could not be extended.
     pub file: PathBuf,
-    /// By how many bytes.
+    /// The number of additional bytes that the file needed.
     pub needed: u64,
-    /// What the machine said.
+    /// The error from the operating system.
     pub cause: io::Error,
 }
 
@@ -57,22 +58,22 @@ pub struct Full {
 pub struct Corrupt {
     /// The damaged file.
     pub file: PathBuf,
-    /// The first byte, counted from the file's start, that cannot be believed.
+    /// The file offset of the first byte that cannot be trusted.
     pub offset: u64,
-    /// What is wrong there.
+    /// A description of the damage.
     pub problem: String,
 }
 
-/// The crate's result.
+/// A result whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
-    /// The process's exit code: 2 when what it was given is wrong, 1 when the machine is in the
-    /// way.
+    /// Returns the process exit code: 2 for an invalid configuration, argument or data directory,
+    /// and 1 for a network or disk failure.
     pub fn exit_code(&self) -> u8 {
         match self {
             Error::Config(_) | Error::Arguments(_) | Error::Directory(_) => 2,
-            Error::Listen(_) | Error::Io(..) | Error::Full(_) | Error::Corrupt(_) => 1,
+            Error::ListenError(_) | Error::Io(..) | Error::DiskFull(_) | Error::Corrupt(_) => 1,
         }
     }
 }
@@ -83,9 +84,9 @@ impl fmt::Display for Error {
             Error::Config(problem) | Error::Arguments(problem) | Error::Directory(problem) => {
                 f.write_str(problem)
             }
-            Error::Listen(listen) => listen.fmt(f),
+            Error::ListenError(listen) => listen.fmt(f),
             Error::Io(tried, cause) => write!(f, "{tried}: {cause}"),
-            Error::Full(Full { file, needed, cause }) => {
+            Error::DiskFull(DiskFull { file, needed, cause }) => {
                 write!(f, "no room for {needed} more bytes of {}: {cause}", file.display())
             }
             Error::Corrupt(Corrupt { file, offset, problem }) => {
@@ -95,9 +96,9 @@ impl fmt::Display for Error {
     }
 }
 
-impl fmt::Display for Listen {
+impl fmt::Display for ListenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Listen { node, service, host, port, cause } = self;
+        let ListenError { node, service, host, port, cause } = self;
         match cause.kind() {
             io::ErrorKind::AddrInUse => write!(f, "port {port} is taken (node {node}, {service})"),
             _ => write!(f, "cannot listen on {host}:{port} (node {node}, {service}): {cause}"),
@@ -108,9 +109,9 @@ impl fmt::Display for Listen {
 impl std::error::Error for Error {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            Error::Listen(Listen { cause, .. })
+            Error::ListenError(ListenError { cause, .. })
             | Error::Io(_, cause)
-            | Error::Full(Full { cause, .. }) => Some(cause),
+            | Error::DiskFull(DiskFull { cause, .. }) => Some(cause),
             Error::Config(_) | Error::Arguments(_) | Error::Corrupt(_) | Error::Directory(_) => {
                 None
             }

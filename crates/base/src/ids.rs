@@ -1,12 +1,12 @@
-//! The names things go by: nodes, tables, slots, partitions, transactions, moments.
+//! Identifiers of nodes, tables, slots, partitions and transactions, and types for clock readings.
 //!
-//! Each is a type of its own, so that a partition cannot be passed for a slot. All of them are
-//! plain numbers on the wire.
+//! Each has its own type, so that a partition cannot be passed where a slot is expected. On the
+//! wire they are plain numbers.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A node's number in `cluster.yaml`, from 1.
+/// A node's id in `cluster.yaml`, starting at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u16);
 
@@ -16,13 +16,13 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// How many tables a cluster has: what `SELECT` accepts is `0..TABLES`.
+/// The number of tables in a cluster. `SELECT` accepts `0..TABLES`.
 pub const TABLES: usize = 16;
 
-/// The same with [`TableIndex::CATALOG`].
+/// The number of tables including [`TableIndex::CATALOG`].
 pub const STORED_TABLES: usize = TABLES + 1;
 
-/// A table's index, `0..TABLES`: what `SELECT n` chooses.
+/// A table's index in `0..TABLES`, as given to `SELECT`.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -30,26 +30,27 @@ pub const STORED_TABLES: usize = TABLES + 1;
 pub struct TableIndex(u8);
 
 impl TableIndex {
-    /// The table of scripts and functions. Clients cannot select it, and it is not among [`TableIndex::all`].
+    /// The internal table that stores scripts and functions. Clients cannot select it, and
+    /// [`TableIndex::all`] omits it.
     pub const CATALOG: TableIndex = TableIndex(TABLES as u8);
 
-    /// The tables that a partition stores: those of clients, and the catalog.
+    /// Returns all tables that a partition stores: the client tables and the catalog.
     pub fn stored() -> impl Iterator<Item = TableIndex> {
         (0..STORED_TABLES as u8).map(TableIndex)
     }
 
-    /// The table with this index, or `None` when there is no such table.
+    /// Returns the table with this index, or `None` if the index is out of range.
     pub fn new(index: u8) -> Option<TableIndex> {
         (usize::from(index) < TABLES).then_some(TableIndex(index))
     }
 
-    /// The index as a place in an array of [`TABLES`].
+    /// Returns the index as a `usize`, for arrays of length [`TABLES`].
     #[inline]
     pub fn index(self) -> usize {
         usize::from(self.0)
     }
 
-    /// All tables in order.
+    /// Returns all client tables in ascending order.
     pub fn all() -> impl Iterator<Item = TableIndex> {
         (0..TABLES as u8).map(TableIndex)
     }
@@ -105,16 +106,18 @@ impl fmt::Display for TableIndex {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Slot(pub u16);
 
-/// The life of a partition's leadership: a lock that is not logged ends with the term that granted it.
+/// A raft term, which identifies one period of leadership of a partition. An unlogged lock is valid
+/// only in the term that granted it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Term(pub u64);
 
-/// A run of slots that is replicated together, `0..partitions`.
+/// The id of a partition, in `0..partitions`. A partition is a range of slots that is replicated as
+/// a unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PartitionId(pub u16);
 
 impl PartitionId {
-    /// The number as a place in an array.
+    /// Returns the id as an array index.
     #[inline]
     pub fn index(self) -> usize {
         usize::from(self.0)
@@ -134,17 +137,19 @@ impl fmt::Display for PartitionId {
 pub struct Millis(pub u64);
 
 impl Millis {
-    /// The latest moment that clients can be told: they count with a sign.
+    /// The latest time that can be reported to clients, which use signed 64-bit integers.
     pub const LATEST: Millis = Millis(i64::MAX as u64);
 
-    /// This moment and `ms` milliseconds more, or `None` past the end of time.
+    /// Returns this time plus `ms` milliseconds, or `None` on overflow.
     pub fn checked_add(self, ms: u64) -> Option<Millis> {
         self.0.checked_add(ms).map(Millis)
     }
 }
 
-/// The time that may have passed, in ms: as much as either clock has gone on, from look to look. Where
-/// it is better to take too much time for passed than too little.
+/// A conservative measure of elapsed time, in milliseconds.
+///
+/// Each reading adds the advance of the wall clock or of the monotonic clock, whichever is larger.
+/// Use it where overestimating is safer than underestimating.
 #[derive(Clone, Copy, Debug)]
 pub struct Elapsed {
     last: Now,
@@ -152,12 +157,12 @@ pub struct Elapsed {
 }
 
 impl Elapsed {
-    /// None, at `now`.
+    /// Starts measuring at `now`.
     pub fn since(now: Now) -> Elapsed {
         Elapsed { last: now, ms: 0 }
     }
 
-    /// How much at `now`.
+    /// Advances to `now` and returns the total elapsed milliseconds.
     pub fn at(&mut self, now: Now) -> u64 {
         let mono = now.mono.saturating_sub(self.last.mono);
         let wall = now.wall.0.saturating_sub(self.last.wall.0);
@@ -167,100 +172,108 @@ impl Elapsed {
     }
 }
 
-/// The moment something is done at, by both clocks of a node.
+/// A reading of a node's wall clock and monotonic clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// Wall time: what stamps approach. It may be wrong, and may be set forward and back.
+    /// The wall-clock time, towards which log timestamps converge. It may be wrong, and may jump
+    /// forwards or backwards.
     pub wall: Millis,
-    /// Milliseconds of a clock that only goes forward, at one pace, from any beginning: what every
-    /// duration is counted by. It goes on while the process is stopped and while the machine is
-    /// suspended. It says nothing to another node or another process.
+    /// The monotonic clock, in milliseconds from an arbitrary origin. All durations are measured
+    /// with it. It advances at a constant rate, even while the process is stopped or the machine is
+    /// suspended. Readings are not comparable across processes or nodes.
     pub mono: u64,
 }
 
 impl Now {
-    /// So many milliseconds later, by both clocks.
+    /// Returns this reading with both clocks advanced by `ms` milliseconds.
     pub fn plus(self, ms: u64) -> Now {
         Now { wall: Millis(self.wall.0.saturating_add(ms)), mono: self.mono.saturating_add(ms) }
     }
 
-    /// Whether it may be as late as `deadline`: by either clock. The pause of a virtual machine is
-    /// seen by the wall clock only. A wall clock that is set forward makes deadlines pass early.
+    /// Returns whether either clock has reached `deadline`.
+    ///
+    /// Both clocks are checked because only the wall clock detects a paused virtual machine. As a
+    /// consequence, a forward jump of the wall clock makes deadlines pass early.
     pub fn may_be_past(self, deadline: Now) -> bool {
         self.mono >= deadline.mono || self.wall >= deadline.wall
     }
 
-    /// By how many milliseconds the two clocks have drifted apart since `earlier`. They do when the
-    /// wall clock is set, and when a virtual machine was paused: the monotonic clock does not see
-    /// the pause, and the wall clock is corrected afterwards.
+    /// Returns the drift between the two clocks since `earlier`, in milliseconds.
+    ///
+    /// The clocks drift when the wall clock is adjusted. They also drift when a virtual machine is
+    /// paused: the monotonic clock misses the pause, while the wall clock is corrected afterwards.
     pub fn drift_since(self, earlier: Now) -> u64 {
         let skew = |now: Now| i128::from(now.wall.0) - i128::from(now.mono);
         u64::try_from(skew(self).abs_diff(skew(earlier))).unwrap_or(u64::MAX)
     }
 }
 
-/// Which life of a node: greater at every start of its process. It is the larger of the last one and
-/// one, and the wall clock's milliseconds, and in the data directory before it is used.
+/// A number that identifies one run of a node's process and increases at every start.
+///
+/// It is the previous incarnation plus one, or the wall-clock time in milliseconds if that is
+/// larger. It is persisted in the data directory before use.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Incarnation(pub u64);
 
 impl Incarnation {
-    /// In the place of a life: what is meant is replicated, and outlives its nodes.
-    pub const OUTLIVED: Incarnation = Incarnation(0);
+    /// A sentinel for replicated state, which survives node restarts and so belongs to no
+    /// incarnation.
+    pub const REPLICATED: Incarnation = Incarnation(0);
 
-    /// The life after this one, of a process that begins at that time of the wall clock.
+    /// Returns the next incarnation, for a process that starts at wall-clock time `wall`.
     #[must_use]
     pub fn next(self, wall: Millis) -> Incarnation {
         Incarnation(self.0.saturating_add(1).max(wall.0))
     }
 }
 
-/// What was seen of a node: it may not come back as anything that is not later.
+/// The highest incarnation and replica generation observed for a node. The node may only rejoin
+/// with higher values.
 ///
-/// A node remembers its lives and its replicas in its data directory. Where that is lost, the other
-/// nodes remember them, and a clock is no help: it may be behind.
+/// A node records both values in its data directory. If the directory is lost, the node relies on
+/// the values that its peers remember. The wall clock is no substitute, because it may be behind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastSeen {
-    /// Its latest life.
-    pub life: Incarnation,
-    /// The latest generation of any of its replicas.
+    /// The node's highest known incarnation.
+    pub incarnation: Incarnation,
+    /// The highest known generation of any of the node's replicas.
     pub generation: u32,
 }
 
-/// Under which number a copy of an eventual table writes, in terms of its log after this one.
+/// The writer id that a replica of an eventual table uses in the log terms after `after`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriterName {
-    /// The copy.
+    /// The partition id of the replica.
     pub copy: PartitionId,
-    /// The last term in which it had another one.
+    /// The last term in which the replica used its previous writer id.
     pub after: u64,
-    /// In the place of the generation of its replica.
+    /// The number that replaces the replica's generation in the writer id.
     pub number: u32,
 }
 
 impl LastSeen {
-    /// What two memories say together.
+    /// Merges two observations by taking the maximum of each field.
     #[must_use]
-    pub fn and(self, other: LastSeen) -> LastSeen {
+    pub fn merge(self, other: LastSeen) -> LastSeen {
         LastSeen {
-            life: self.life.max(other.life),
+            incarnation: self.incarnation.max(other.incarnation),
             generation: self.generation.max(other.generation),
         }
     }
 }
 
-/// A transaction's attempt. A retry keeps the sequence and raises the attempt.
+/// The id of one attempt of a transaction. A retry keeps `sequence` and increments `attempt`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TxnId {
-    /// The node whose Coordinator runs it.
+    /// The node whose Coordinator runs the transaction.
     pub node: NodeId,
-    /// That node's life: a Coordinator's transactions end with it.
+    /// The incarnation of that node. A Coordinator's transactions do not survive a restart.
     pub incarnation: Incarnation,
-    /// Counted by the Coordinator from 1.
+    /// The sequence number that the Coordinator assigned, starting at 1.
     pub sequence: u64,
-    /// Counted from 1 within the sequence.
+    /// The attempt number, starting at 1.
     pub attempt: u32,
 }
 
@@ -271,17 +284,17 @@ impl fmt::Display for TxnId {
     }
 }
 
-/// How old a request is: smaller is older, and older wins a contended key.
+/// The age of a request. A smaller value is older, and the older request wins a lock conflict.
 ///
-/// `time` is a Lamport time (Lamport 1978) taken at the first attempt and kept over retries;
-/// `node` and `tie` only break ties, so that no two requests are of one age.
+/// `time` is a Lamport time (Lamport 1978) that is assigned at the first attempt and retained
+/// across retries. `node` and `tie` only break ties, so that no two requests have the same age.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Age {
     /// Lamport time of the first attempt.
     pub time: u64,
-    /// The node that took the time.
+    /// The node that assigned the time.
     pub node: NodeId,
-    /// Distinguishes requests of one node at one time.
+    /// A tie-breaker between requests with the same node and time.
     pub tie: u64,
 }
 
@@ -291,25 +304,26 @@ impl fmt::Display for Age {
     }
 }
 
-/// A replica's id in its group: a node and a generation.
+/// The id of a replica in its raft group: a node id and a generation.
 ///
-/// A replica that may have lost what it acknowledged must not come back under the name that
-/// acknowledged it: it comes back in the next generation, as a learner.
+/// A replica that may have lost acknowledged writes must not rejoin under its old id. It rejoins as
+/// a learner with the next generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ReplicaId(pub u64);
 
 impl ReplicaId {
-    /// The replica on `node` in this generation.
+    /// Returns the id of the replica on `node` with the given generation.
     pub fn new(node: NodeId, generation: u32) -> ReplicaId {
         ReplicaId(u64::from(node.0) << 32 | u64::from(generation))
     }
 
-    /// The node it lives on.
+    /// Returns the node that hosts the replica.
     pub fn node(self) -> NodeId {
         NodeId((self.0 >> 32) as u16)
     }
 
-    /// How often the node's replica began with nothing before this one.
+    /// Returns the generation, which increases whenever the node's replica restarts with empty
+    /// state.
     pub fn generation(self) -> u32 {
         self.0 as u32
     }
@@ -333,18 +347,18 @@ mod tests {
     }
 
     #[test]
-    fn elapsed_is_what_either_clock_has_seen() {
+    fn elapsed_follows_the_faster_clock() {
         let mut elapsed = Elapsed::since(at(1_000, 10));
         assert_eq!(elapsed.at(at(1_005, 15)), 5);
-        // A paused virtual machine, whose wall clock is right again.
+        // A virtual machine was paused, and its wall clock has since been corrected.
         assert_eq!(elapsed.at(at(4_005, 16)), 3_005);
-        // A wall clock that is set back hides nothing.
+        // Time still elapses when the wall clock jumps backwards.
         assert_eq!(elapsed.at(at(5, 20)), 3_009);
         assert_eq!(elapsed.at(at(9, 20)), 3_013);
     }
 
     #[test]
-    fn a_deadline_may_be_past_by_either_clock() {
+    fn deadline_passes_on_either_clock() {
         let deadline = at(1_000, 10).plus(100);
         assert!(!at(1_099, 109).may_be_past(deadline));
         assert!(at(1_100, 50).may_be_past(deadline));

@@ -1,4 +1,12 @@
-//! Definitions that every other crate shares: identifiers, the error type and the protocol rules.
+//! Definitions that every other crate shares. This crate depends on no other crate of the
+//! workspace.
+//!
+//! - [`ids`] has a distinct type for each identifier (node, table, slot, partition, replica,
+//!   transaction) and for clock readings, so that the compiler rejects a mix-up.
+//! - [`error`] has the errors that an operator must resolve, such as an invalid configuration or a
+//!   corrupt file.
+//! - [`rules`] lists the protocol rules. A test can disable one rule to prove that the simulator
+//!   detects the resulting failure.
 
 #![forbid(unsafe_code)]
 

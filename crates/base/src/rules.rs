@@ -3,102 +3,112 @@
 //! Each rule prevents a failure that a simpler protocol would have. The simulator breaks every rule
 //! in turn and must find a violation, which shows that the tests cover the rule.
 //!
-//! The switch exists only with the `testing` feature. Without it, [`kept`] is the constant `true`.
+//! The switch exists only with the `testing` feature. Without it, [`enabled`] is the constant `true`.
 
 /// A rule that can be broken on purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// A request that meets a locked key waits; a lock is never overlooked.
+    /// A request for a locked key waits. No request bypasses a lock.
     LocksAreAuthoritative,
-    /// A wound goes through the owner's Coordinator; a lock is never snatched from its owner.
+    /// A wound is sent to the lock owner's Coordinator. A lock is never revoked directly.
     WoundThroughCoordinator,
-    /// An older request wounds younger owners in its way.
+    /// An older request wounds the younger lock owners that block it.
     OlderWounds,
-    /// A Coordinator whose decision is under way ignores wounds.
+    /// A Coordinator ignores wounds while its decision is in flight.
     DecisionIgnoresWounds,
-    /// Locks that are not logged go with their Coordinator.
+    /// Unlogged locks are released when their Coordinator fails.
     UnloggedLocksGoWithCoordinator,
-    /// A prepare after a lock carries the term of its grant, and is refused without the grant.
+    /// A prepare that follows a lock request carries the term of the grant, and is rejected if the
+    /// grant no longer exists.
     PrepareCarriesGrant,
-    /// The keys that a writing transaction only read stay locked to its decision.
+    /// Keys that a writing transaction only read stay locked until its decision.
     ReadKeysArePrepared,
-    /// A read-only transaction is answered only once every partition confirmed its locks.
+    /// A read-only transaction replies only after every partition has confirmed its locks.
     ReadsAreConfirmed,
-    /// Reads wait on intents.
+    /// A read waits for the intents on its keys.
     ReadsWaitOnIntents,
-    /// A voter's first record about an attempt is its vote: no refusal takes a prepare back.
+    /// A voter's first log record for an attempt is its vote. A later refusal cannot revoke a
+    /// prepare.
     FirstRecordStands,
-    /// A polled voter that does not have the prepare logs its refusal before it tells of it.
-    RefusalIsLoggedBeforeSaid,
-    /// A refusal that is not logged comes from the one node that was sent the prepare, and has dropped
-    /// it. Asking again proves nothing about the first try.
+    /// A polled voter that lacks the prepare logs its refusal before sending it.
+    RefusalIsLoggedBeforeSent,
+    /// An unlogged refusal may come only from the node that received the prepare and dropped it.
+    /// The response to a retry proves nothing about the original prepare.
     RefusalsAnswerThePrepare,
-    /// A Coordinator that has asked the voters obeys a wound only once one of them has refused.
+    /// Once a Coordinator has sent prepares to the voters, a wound aborts the transaction only
+    /// after a voter has refused.
     AllPreparedIsCommitted,
-    /// Voters are asked to prepare once all other participants have.
+    /// Voters receive their prepares only after all other participants have prepared.
     VotersPrepareLast,
-    /// An outcome is in the log before any later write of its keys.
+    /// A transaction's outcome is logged before any later write to its keys.
     OutcomeBeforeNextWrite,
-    /// An intent that is applied ahead of the log loses its writes, also in a snapshot.
+    /// An intent that is applied ahead of the log gives up its writes, in snapshots too, so they
+    /// are applied only once.
     IntentsAreAppliedOnce,
-    /// A voter remembers a commit until its primary has logged it.
+    /// A voter retains a commit until the transaction's primary has logged it.
     VotersRemember,
-    /// A leader that counts votes itself commits with the last of them.
+    /// A leader that tallies the votes itself commits only when all votes have arrived.
     CommitNeedsAllVotes,
-    /// The floor by which a participant confirms commits lies below all its intents.
-    FloorsStopAtIntents,
-    /// Attempts that are forgotten, below their Coordinator's floor, prepare no more.
-    FloorClosesAttempts,
-    /// A decision to commit counts only over the primary's own live intent.
+    /// The low watermark with which a participant confirms commits stays below all of its intents.
+    WatermarksStopAtIntents,
+    /// An attempt below its Coordinator's low watermark, whose state has been discarded, cannot
+    /// prepare.
+    WatermarkClosesAttempts,
+    /// A commit decision is valid only while the primary holds its own live intent.
     CommitNeedsIntent,
-    /// The first decision logged stands.
+    /// The first decision in the log is final.
     FirstDecisionStands,
-    /// The primary remembers a commit until every participant has logged it.
+    /// The primary retains a commit until every participant has logged it.
     OutcomesAreRemembered,
-    /// A leader repeats a commit that it remembers until it is confirmed.
+    /// A leader resends a retained commit until the commit is confirmed.
     PrimaryDrives,
-    /// A participant with an old intent asks the primary.
-    OldIntentsAsk,
-    /// A participant with old locks that are not logged asks their Coordinator.
-    OldLocksAsk,
-    /// A participant without copies remembers how an attempt ended, for others that may ask, when
-    /// its Coordinator does not any more.
+    /// A participant with an old intent queries the primary for the outcome.
+    OldIntentsQueryPrimary,
+    /// A participant with old unlogged locks queries their Coordinator.
+    OldLocksQueryCoordinator,
+    /// An unreplicated participant retains an attempt's outcome after the Coordinator has discarded
+    /// it, because other participants may still query it.
     CommitsAreRemembered,
-    /// A participant that says that it does not know an outcome can hear of none any more.
+    /// A participant reports an outcome as unknown only once it can no longer receive that outcome.
     UndecidedIsLast,
-    /// Once a participant is lost, those that did not know an outcome are asked again.
+    /// When a participant is lost, the participants that did not know the outcome are queried
+    /// again.
     LossesReopenInquiries,
-    /// Prepares of finished attempts and of older incarnations are refused.
+    /// Prepares from finished attempts and from older incarnations are rejected.
     LatePreparesAreRefused,
-    /// What a lock shows waits for everything that was proposed on its keys before.
+    /// A lock grant returns values only after all earlier proposals on its keys have been applied.
     GrantsWaitForProposed,
-    /// A leader reads what is applied under a lease only.
+    /// A leader serves reads from its applied state only while it holds a lease.
     ReadsNeedLease,
-    /// A new leader serves once it applied an entry of its own term.
+    /// A new leader serves requests only after applying an entry from its own term.
     LeadersApplyFirst,
-    /// Stamps go on with real time, however far ahead of the leader's wall clock they are.
+    /// Timestamps advance with real time, however far they are ahead of the leader's wall clock.
     StampsKeepPace,
-    /// A wall clock that is ahead draws stamps along by a part of real time only.
+    /// When the wall clock is ahead, timestamps catch up by at most a fraction of the elapsed real
+    /// time.
     StampJumpsAreBounded,
-    /// The age of an intent is counted by the clock of the present leader, since it leads.
+    /// The age of an intent is measured on the current leader's clock, and only since it became
+    /// leader.
     IntentsAgeHere,
-    /// What has expired is what the leader of the key says: a Coordinator does not look at its own
-    /// clock.
+    /// The leader of a key's partition decides whether the key has expired. A Coordinator never
+    /// uses its own clock for this.
     LeadersDecideExpiry,
-    /// What was executed is answered, and never asked for again.
+    /// An executed operation always returns its reply and is never retried.
     ExecutedIsAnswered,
-    /// A node's next life is later than its last one, whatever its wall clock says.
-    LivesAreCounted,
-    /// What follows a turned away operation of its batch, in the same partition, does not go ahead.
-    TurnedAwayInOrder,
-    /// A new leader that cannot know what time it is goes on from what the others have counted.
-    OthersTellTheTime,
-    /// Outcomes, and questions about them, go by way of a third node where two do not reach each
-    /// other.
+    /// A node's incarnation increases at every restart, regardless of its wall clock.
+    IncarnationsIncrease,
+    /// After an operation is rejected, later operations in the same batch and partition are not
+    /// executed.
+    RejectionsKeepOrder,
+    /// A new leader that cannot determine the current time continues from the clock readings that
+    /// other replicas report.
+    NewLeadersUseClockReports,
+    /// Outcomes and status queries are relayed through a third node when two nodes cannot reach
+    /// each other.
     OutcomesAreRelayed,
-    /// A command waits for those that its client has sent before and that it overlaps with.
+    /// A command waits for the same client's earlier commands that overlap with it.
     PipelinesKeepOrder,
-    /// A copy of an eventual table that has lost what it held writes under another name.
+    /// A replica of an eventual table that has lost its data writes under a new writer id.
     LostCopiesAreRenamed,
     /// A copy of an eventual table removes a tombstone only when its watermark covers the tombstone.
     TombstonesWaitForTheWatermark,
@@ -108,16 +118,20 @@ pub enum Rule {
     FlushesChangeTheAddress,
     /// A copy of an eventual table rejects the messages of retired writers.
     RetiredWritersAreRejected,
-    /// Copies of eventual tables look for what they differ in.
+    /// Replicas of eventual tables run anti-entropy to find their differences.
     CopiesAreCompared,
-    /// What has expired by the clock of one copy of an eventual table is not deleted for the others.
+    /// A value that has expired by the clock of one replica of an eventual table is not deleted on
+    /// the other replicas.
     ExpiryIsNoDeletion,
-    /// A transaction is granted more locks only where it still holds those that it was granted before.
+    /// A partition grants a transaction additional locks only if the transaction still holds its
+    /// earlier locks there.
     ExtensionsNeedTheirLocks,
-    /// A replica shows locked keys only once it has applied what its leader had when it locked them.
-    ReferralsWaitForTheLog,
-    /// It is told the commits that the leader has applied ahead of the log, and applies them too.
-    ReferralsCarryCommits,
+    /// A follower serves a read of locked keys only after applying the log as far as the leader had
+    /// when it locked them.
+    FollowerReadsWaitForTheLog,
+    /// A follower read includes the commits that the leader has applied ahead of the log, and the
+    /// follower applies them too.
+    FollowerReadsCarryCommits,
 }
 
 impl Rule {
@@ -133,7 +147,7 @@ impl Rule {
         Rule::ReadsAreConfirmed,
         Rule::ReadsWaitOnIntents,
         Rule::FirstRecordStands,
-        Rule::RefusalIsLoggedBeforeSaid,
+        Rule::RefusalIsLoggedBeforeSent,
         Rule::RefusalsAnswerThePrepare,
         Rule::AllPreparedIsCommitted,
         Rule::VotersPrepareLast,
@@ -141,14 +155,14 @@ impl Rule {
         Rule::IntentsAreAppliedOnce,
         Rule::VotersRemember,
         Rule::CommitNeedsAllVotes,
-        Rule::FloorsStopAtIntents,
-        Rule::FloorClosesAttempts,
+        Rule::WatermarksStopAtIntents,
+        Rule::WatermarkClosesAttempts,
         Rule::CommitNeedsIntent,
         Rule::FirstDecisionStands,
         Rule::OutcomesAreRemembered,
         Rule::PrimaryDrives,
-        Rule::OldIntentsAsk,
-        Rule::OldLocksAsk,
+        Rule::OldIntentsQueryPrimary,
+        Rule::OldLocksQueryCoordinator,
         Rule::CommitsAreRemembered,
         Rule::UndecidedIsLast,
         Rule::LossesReopenInquiries,
@@ -161,9 +175,9 @@ impl Rule {
         Rule::IntentsAgeHere,
         Rule::LeadersDecideExpiry,
         Rule::ExecutedIsAnswered,
-        Rule::LivesAreCounted,
-        Rule::TurnedAwayInOrder,
-        Rule::OthersTellTheTime,
+        Rule::IncarnationsIncrease,
+        Rule::RejectionsKeepOrder,
+        Rule::NewLeadersUseClockReports,
         Rule::OutcomesAreRelayed,
         Rule::PipelinesKeepOrder,
         Rule::LostCopiesAreRenamed,
@@ -174,15 +188,15 @@ impl Rule {
         Rule::CopiesAreCompared,
         Rule::ExpiryIsNoDeletion,
         Rule::ExtensionsNeedTheirLocks,
-        Rule::ReferralsWaitForTheLog,
-        Rule::ReferralsCarryCommits,
+        Rule::FollowerReadsWaitForTheLog,
+        Rule::FollowerReadsCarryCommits,
     ];
 }
 
 /// Returns `true`: no rule can be broken in this build.
 #[cfg(not(feature = "testing"))]
 #[inline(always)]
-pub const fn kept<R: Copy>(_rule: R) -> bool {
+pub const fn enabled<R: Copy>(_rule: R) -> bool {
     true
 }
 
@@ -206,16 +220,17 @@ mod sabotage {
         static BROKEN: RefCell<Option<Box<dyn Any>>> = const { RefCell::new(None) };
     }
 
-    /// A broken rule may end in a panic: the next test on the thread finds all rules in place.
-    struct Mended;
+    /// A guard that restores all rules on drop, so that a panicking test does not affect the next
+    /// test on the thread.
+    struct RestoreRules;
 
-    impl Drop for Mended {
+    impl Drop for RestoreRules {
         fn drop(&mut self) {
             BROKEN.set(None);
         }
     }
 
-    /// Whether the rule is kept on this thread.
+    /// Returns whether the rule is enabled on this thread.
     pub fn kept<R: PartialEq + 'static>(rule: R) -> bool {
         BROKEN.with_borrow(|broken| {
             let broken = broken.as_ref().and_then(|broken| broken.downcast_ref::<R>());
@@ -223,10 +238,10 @@ mod sabotage {
         })
     }
 
-    /// Runs `test` with the rule broken.
+    /// Runs `test` with the rule disabled on this thread.
     pub fn broken<R: 'static, T>(rule: R, test: impl FnOnce() -> T) -> T {
         BROKEN.set(Some(Box::new(rule)));
-        let _mended = Mended;
+        let _restore = RestoreRules;
         test()
     }
 }

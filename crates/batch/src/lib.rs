@@ -1,71 +1,113 @@
-//! A batch of operations: what one read of a client's socket asks of one Bucket.
+//! Batches of operations and their replies: the unit of work between a client connection and a
+//! Bucket.
 //!
-//! All arguments lie end to end in one buffer, so a batch costs no allocation an operation and
-//! its buffers are recycled from request to reply and back. The same type is a transaction's share
-//! of work, and a log's entry holds operations in the same layout, so there is one way in which an
-//! operation is written down: in memory, between nodes and in the log.
+//! A client may pipeline hundreds of commands in one socket read. A message and an allocation per
+//! command would cost more than executing it, so the operations for one destination travel together
+//! as a [`Batch`] and return as [`Replies`]. Both use contiguous buffers that are recycled between
+//! requests. A transaction's work on one partition is also a batch, and log entries use the same
+//! layout, so an operation has one representation in memory, on the wire and in the log.
+//!
+//! # Example
+//!
+//! An *operation* is an [`OpHead`] (op code, partition, table and key hash) plus its arguments.
+//! `SET a 12` followed by `GET bc` is stored as:
+//!
+//! ```text
+//! data   a12bc                all arguments, concatenated
+//! ends   1, 3, 5              end offset of each argument in `data`
+//! ops    (SET, 2), (GET, 3)   each head, and the end of its arguments in `ends`
+//! ```
+//!
+//! Its replies are the bytes `+OK\r\n$-1\r\n` with the end offsets 5 and 10.
+//!
+//! # Guarantees
+//!
+//! A destination may execute only some of a batch. Each operation has one of three results (see
+//! [`OpResult`]):
+//!
+//! - *Answered*: the operation was executed or permanently rejected. It is never sent again.
+//! - *Not leader*: another node leads the partition, and the operation is redirected there.
+//! - *Deferred*: the operation was not started, because the earlier replies were already large. It
+//!   is sent again.
+//!
+//! Commands from one connection that share a key take effect in the order sent, and the client
+//! receives all replies in that order.
+//!
+//! # Modules
+//!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | [`machine`] | The trait that gives operations their meaning, and the cost limits of a transaction |
+//! | [`in_flight`] | A connection's in-flight commands: dispatch, retry and reply order |
+//! | `pipeline` | The dependencies between pipelined commands |
+//! | [`round`] | Splitting a batch across Buckets or leaders, and merging the replies |
+//! | [`encoded_ops`] | Decoding the operations in a log entry |
+//! | [`source`] | The interface through which a Lua script reads keys |
+//! | [`refusal`] | The reasons for which a request can fail |
 
 #![forbid(unsafe_code)]
 
-pub mod flight;
+pub mod encoded_ops;
+pub mod in_flight;
 pub mod machine;
 mod pipeline;
 pub mod refusal;
 pub mod round;
-pub mod runs;
 pub mod source;
 
 use quorate_base::ids::{PartitionId, TableIndex};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser::SerializeTuple};
 
-/// The number of an operation in its machine's table of operations.
+/// The index of an operation in its state machine's operation table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OpCode(pub u16);
 
-/// What an operation is, beside its arguments.
+/// The metadata of an operation: everything except its arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpHead {
-    /// What to do.
+    /// The operation to execute.
     pub code: OpCode,
-    /// The partition that holds all of its keys.
+    /// The partition that holds all of the operation's keys.
     pub partition: PartitionId,
-    /// The table it works on.
+    /// The table that the operation accesses.
     pub table: TableIndex,
-    /// Whether its reply is written in RESP3.
+    /// Whether the reply is encoded in RESP3.
     pub resp3: bool,
-    /// The placing hash of its first key ([`quorate_store::tables::KeyHasher::hash`]); 0 if it has none.
+    /// The hash of the first key ([`quorate_store::tables::KeyHasher::hash`]), or 0 if the
+    /// operation has no key.
     pub hash: u64,
 }
 
 impl OpHead {
-    /// The head of an operation that is about its partition, and no key or table of it.
+    /// Returns the head of an operation that applies to a partition rather than to a key or table.
     pub fn without_keys(code: OpCode, partition: PartitionId) -> OpHead {
         OpHead { code, partition, table: TableIndex::default(), resp3: false, hash: 0 }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Placed {
+struct OpEntry {
     head: OpHead,
-    /// Where its arguments end in `Batch::ends`; they begin where the one before it ended.
+    /// The end of this operation's arguments in `Batch::ends`. They start at the previous
+    /// operation's `args_end`.
     args_end: u32,
 }
 
-/// Operations in order, with their arguments.
+/// A sequence of operations with their arguments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
     data: Vec<u8>,
-    /// Where each argument ends in `data`.
+    /// The end offset of each argument in `data`.
     ends: Vec<u32>,
-    ops: Vec<Placed>,
+    ops: Vec<OpEntry>,
 }
 
-/// One operation of a batch, borrowed.
+/// A borrowed view of one operation in a batch.
 #[derive(Clone, Copy, Debug)]
 pub struct Op<'a> {
-    /// What it is.
+    /// The operation's metadata.
     pub head: OpHead,
-    /// Its arguments, without the command's name.
+    /// The arguments, excluding the command name.
     pub args: Args<'a>,
 }
 
@@ -73,25 +115,26 @@ pub struct Op<'a> {
 #[derive(Clone, Copy, Debug)]
 pub struct Args<'a> {
     data: &'a [u8],
-    /// Where the first argument begins.
+    /// The offset of the first argument in `data`.
     start: u32,
     ends: &'a [u32],
 }
 
 impl<'a> Args<'a> {
-    /// How many there are.
+    /// Returns the number of arguments.
     #[inline]
     pub fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no arguments.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
 
-    /// The argument at `index`, from 0; empty past the last one.
+    /// Returns the argument at the zero-based `index`, or an empty slice if `index` is out of
+    /// range.
     #[inline]
     pub fn get(&self, index: usize) -> &'a [u8] {
         let Some(&end) = self.ends.get(index) else { return &[] };
@@ -102,27 +145,27 @@ impl<'a> Args<'a> {
         &self.data[start as usize..end as usize]
     }
 
-    /// The arguments from `first` on.
+    /// Returns the arguments from index `first` onwards.
     #[inline]
     pub fn tail(&self, first: usize) -> Args<'a> {
         let (before, ends) = self.ends.split_at(first.min(self.len()));
         Args { data: self.data, start: before.last().copied().unwrap_or(self.start), ends }
     }
 
-    /// The arguments in order.
+    /// Iterates over the arguments in order.
     pub fn iter(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let args = *self;
         (0..args.len()).map(move |index| args.get(index))
     }
 
-    /// All arguments, end to end.
+    /// Returns all arguments, concatenated.
     #[inline]
     pub fn bytes(&self) -> &'a [u8] {
         let end = self.ends.last().copied().unwrap_or(self.start);
         &self.data[self.start as usize..end as usize]
     }
 
-    /// Where each argument ends in [`Args::bytes`].
+    /// Returns the end offset of each argument in [`Args::bytes`].
     #[inline]
     pub fn ends(&self) -> impl Iterator<Item = u32> + use<'a> {
         let start = self.start;
@@ -131,7 +174,7 @@ impl<'a> Args<'a> {
 }
 
 impl Batch {
-    /// A batch without operations.
+    /// Creates an empty batch.
     pub fn new() -> Batch {
         Batch::default()
     }
@@ -143,7 +186,7 @@ impl Batch {
         Batch { data, ends: Vec::with_capacity(4), ops: Vec::with_capacity(2) }
     }
 
-    /// The operations of these batches, end to end.
+    /// Concatenates `batches` into a new batch.
     pub fn concat<'a>(batches: impl Iterator<Item = &'a Batch> + Clone) -> Batch {
         let sum = |length: fn(&Batch) -> usize| batches.clone().map(length).sum();
         let mut all = Batch {
@@ -155,42 +198,43 @@ impl Batch {
         all
     }
 
-    /// How many operations it holds.
+    /// Returns the number of operations.
     #[inline]
     pub fn len(&self) -> usize {
         self.ops.len()
     }
 
-    /// Whether it holds none.
+    /// Returns whether the batch has no operations.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
 
-    /// Bytes of arguments held.
+    /// Returns the total size of the arguments in bytes.
     #[inline]
     pub fn bytes(&self) -> usize {
         self.data.len()
     }
 
-    /// Bytes that it takes in a log.
-    pub fn written_bytes(&self) -> usize {
+    /// Returns the encoded size of the operations in the log, in bytes.
+    pub fn encoded_len(&self) -> usize {
         self.data.len() + self.ends.len() * END_BYTES + self.ops.len() * HEAD_BYTES
     }
 
-    /// Bytes of arguments that it can hold without growing.
+    /// Returns the capacity of the argument buffer in bytes.
     pub fn capacity(&self) -> usize {
         self.data.capacity()
     }
 
-    /// Forgets the operations and keeps the buffers.
+    /// Removes all operations and retains the buffers.
     pub fn clear(&mut self) {
         self.data.clear();
         self.ends.clear();
         self.ops.clear();
     }
 
-    /// Appends an argument of the operation that is pushed next, before those that it is pushed with.
+    /// Appends an argument for the next operation to be pushed. It precedes the arguments given to
+    /// [`Batch::push`].
     #[inline]
     pub fn push_arg(&mut self, arg: &[u8]) {
         self.data.extend_from_slice(arg);
@@ -203,7 +247,7 @@ impl Batch {
         for arg in args {
             self.push_arg(arg);
         }
-        self.ops.push(Placed { head, args_end: self.ends.len() as u32 });
+        self.ops.push(OpEntry { head, args_end: self.ends.len() as u32 });
     }
 
     /// Appends a copy of another batch's operation.
@@ -211,13 +255,15 @@ impl Batch {
         let start = self.data.len() as u32;
         self.data.extend_from_slice(op.args.bytes());
         self.ends.extend(op.args.ends().map(|end| start + end));
-        self.ops.push(Placed { head: op.head, args_end: self.ends.len() as u32 });
+        self.ops.push(OpEntry { head: op.head, args_end: self.ends.len() as u32 });
     }
 
-    /// The operations with the arguments `data`, as [`Batch::write_down`] writes them.
+    /// Decodes a batch from the argument bytes, end offsets and heads that [`Batch::encode`]
+    /// writes.
     ///
     /// # Errors
-    /// In a few words: what could not be walked safely is refused.
+    /// Returns a short description if the input is malformed, so that a decoded batch is always
+    /// safe to index.
     pub fn read(data: &[u8], ends: &[u8], heads: &[u8]) -> Result<Batch, &'static str> {
         let mut batch = Batch { data: data.to_vec(), ends: Vec::new(), ops: Vec::new() };
         read_ends(ends, batch.data.len(), &mut batch.ends)?;
@@ -225,9 +271,9 @@ impl Batch {
         Ok(batch)
     }
 
-    /// Writes the operations down as an entry of a log has them: how many arguments and operations,
-    /// their ends, the heads, the arguments.
-    pub fn write_down(&self, out: &mut Vec<u8>) {
+    /// Appends the batch in the log entry format: the argument count, the operation count, the end
+    /// offsets, the heads and the argument bytes.
+    pub fn encode(&self, out: &mut Vec<u8>) {
         let (ends, heads) = (self.ends.len() * END_BYTES, self.ops.len() * HEAD_BYTES);
         out.reserve(8 + ends + heads + self.data.len());
         out.extend_from_slice(&(self.ends.len() as u32).to_le_bytes());
@@ -237,70 +283,70 @@ impl Batch {
         out.extend_from_slice(&self.data);
     }
 
-    /// The operations, borrowed.
+    /// Returns a borrowed view of the operations.
     #[inline]
-    pub fn laid(&self) -> Laid<'_> {
-        Laid { data: &self.data, ends: &self.ends, ops: &self.ops }
+    pub fn as_batch_ref(&self) -> BatchRef<'_> {
+        BatchRef { data: &self.data, ends: &self.ends, ops: &self.ops }
     }
 
-    /// What the operation at `index` is.
+    /// Returns the head of the operation at `index`.
     #[inline]
     pub fn head(&self, index: usize) -> OpHead {
         self.ops[index].head
     }
 
-    /// The heads in order.
+    /// Iterates over the heads in order.
     #[inline]
     pub fn heads(&self) -> impl Iterator<Item = OpHead> + '_ {
         self.ops.iter().map(|op| op.head)
     }
 
-    /// The operation at `index`.
+    /// Returns the operation at `index`.
     #[inline]
     pub fn op(&self, index: usize) -> Op<'_> {
-        self.laid().op(index)
+        self.as_batch_ref().op(index)
     }
 
-    /// The operations in order.
+    /// Iterates over the operations in order.
     pub fn iter(&self) -> impl Iterator<Item = Op<'_>> {
         (0..self.len()).map(|index| self.op(index))
     }
 }
 
-/// Operations whose arguments lie in another one's buffer: [`Batch`] without owning.
+/// A borrowed [`Batch`]: operations whose arguments are in a buffer owned elsewhere.
 #[derive(Clone, Copy, Debug)]
-pub struct Laid<'a> {
+pub struct BatchRef<'a> {
     data: &'a [u8],
     ends: &'a [u32],
-    ops: &'a [Placed],
+    ops: &'a [OpEntry],
 }
 
-impl<'a> Laid<'a> {
-    /// How many operations there are.
+impl<'a> BatchRef<'a> {
+    /// Returns the number of operations.
     #[inline]
     pub fn len(&self) -> usize {
         self.ops.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no operations.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
 
-    /// The heads from operation `from` up to `to`.
+    /// Iterates over the heads of the operations in `from..to`.
     #[inline]
     pub fn heads(&self, from: usize, to: usize) -> impl Iterator<Item = OpHead> + use<'a> {
         self.ops[from..to].iter().map(|op| op.head)
     }
 
-    /// The operations in order.
+    /// Iterates over the operations in order.
     pub fn iter(&self) -> impl Iterator<Item = Op<'a>> + use<'a> {
         let laid = *self;
         (0..laid.len()).map(move |index| laid.op(index))
     }
 
-    /// The operation at `index`.
+    /// Returns the operation at `index`.
     #[inline]
     pub fn op(&self, index: usize) -> Op<'a> {
         let op = &self.ops[index];
@@ -317,43 +363,44 @@ impl<'a> Laid<'a> {
     }
 }
 
-/// Where arguments end and what the operations are, read from bytes into recycled buffers; the
-/// arguments stay where they are.
+/// Reusable buffers for decoded end offsets and heads. Decoding into them does not copy the
+/// argument bytes.
 #[derive(Clone, Debug, Default)]
 pub struct Layout {
     ends: Vec<u32>,
-    ops: Vec<Placed>,
+    ops: Vec<OpEntry>,
 }
 
 impl Layout {
-    /// Reads the layout of operations with the arguments `data`, as [`put_end`] and [`put_head`]
-    /// have written it. Refuses, in a few words, whatever [`Laid::op`] could not walk safely.
+    /// Decodes the `ends` and `heads` that [`put_end`] and [`put_head`] wrote for the argument
+    /// bytes `data`. Returns a short error description for any input that [`BatchRef::op`] could not
+    /// index safely.
     pub fn read<'a>(
         &'a mut self,
         data: &'a [u8],
         ends: &[u8],
         heads: &[u8],
-    ) -> Result<Laid<'a>, &'static str> {
+    ) -> Result<BatchRef<'a>, &'static str> {
         self.ends.clear();
         self.ops.clear();
         read_ends(ends, data.len(), &mut self.ends)?;
         read_heads(heads, self.ends.len(), &mut self.ops)?;
-        Ok(Laid { data, ends: &self.ends, ops: &self.ops })
+        Ok(BatchRef { data, ends: &self.ends, ops: &self.ops })
     }
 }
 
-/// Bytes of an argument's end, and of an operation's head, when written down (little-endian).
+/// The encoded size of an argument's end offset, in bytes. The encoding is little-endian.
 pub const END_BYTES: usize = 4;
-/// See [`END_BYTES`].
+/// The encoded size of an operation's head, in bytes.
 pub const HEAD_BYTES: usize = 18;
 
-/// Writes down where an argument ends.
+/// Appends an argument's end offset.
 #[inline]
 pub fn put_end(out: &mut Vec<u8>, end: u32) {
     out.extend_from_slice(&end.to_le_bytes());
 }
 
-/// Writes down an operation, the last of whose arguments is the one before `args_end`.
+/// Appends an operation's head. `args_end` is the index just past the operation's last argument.
 #[inline]
 pub fn put_head(out: &mut Vec<u8>, head: OpHead, args_end: u32) {
     let mut bytes = [0; HEAD_BYTES];
@@ -379,7 +426,7 @@ fn read_ends(bytes: &[u8], data: usize, ends: &mut Vec<u32>) -> Result<(), &'sta
     Ok(())
 }
 
-fn read_heads(bytes: &[u8], ends: usize, ops: &mut Vec<Placed>) -> Result<(), &'static str> {
+fn read_heads(bytes: &[u8], ends: usize, ops: &mut Vec<OpEntry>) -> Result<(), &'static str> {
     let (bytes, rest) = bytes.as_chunks::<HEAD_BYTES>();
     if !rest.is_empty() {
         return Err("heads cut short");
@@ -400,17 +447,17 @@ fn read_heads(bytes: &[u8], ends: usize, ops: &mut Vec<Placed>) -> Result<(), &'
             resp3: resp3 != 0,
             hash: u64::from_le_bytes([h0, h1, h2, h3, h4, h5, h6, h7]),
         };
-        ops.push(Placed { head, args_end });
+        ops.push(OpEntry { head, args_end });
     }
-    // Ends never decrease, so none lies beyond the last one.
+    // `args_end` never decreases, so checking the last value bounds all of them.
     if last as usize != ends {
         return Err("heads do not fit the arguments");
     }
     Ok(())
 }
 
-/// A batch travels as three byte strings, so that MessagePack meets three values instead of one
-/// a number: the argument bytes, the ends, the heads.
+/// Serialises a batch as three byte strings: the argument bytes, the end offsets and the heads.
+/// MessagePack then handles three values instead of one per number.
 impl Serialize for Batch {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut ends = Vec::with_capacity(self.ends.len() * END_BYTES);
@@ -426,7 +473,7 @@ impl Serialize for Batch {
 }
 
 impl<'de> Deserialize<'de> for Batch {
-    /// Refuses whatever [`Batch::op`] could not walk safely.
+    /// Rejects any input that [`Batch::op`] could not index safely.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (data, ends, heads): (&serde_bytes::Bytes, &serde_bytes::Bytes, &serde_bytes::Bytes) =
             Deserialize::deserialize(deserializer)?;
@@ -434,37 +481,38 @@ impl<'de> Deserialize<'de> for Batch {
     }
 }
 
-/// Replies in the order of their operations, encoded for the client.
+/// The replies to a batch, in operation order and encoded for the client.
 ///
-/// Each operation of a batch was executed, or another node leads its partition, or it was left
-/// ([`Part`]). Operations past the last reply were left. An operation of a partition is never
-/// executed after an earlier one of that partition that was left and shares a key with it.
+/// Each operation was answered, needs another leader, or was deferred (see [`OpResult`]). Operations
+/// after the last reply count as deferred. An operation is never executed after an earlier deferred
+/// operation that has the same partition and shares a key with it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replies {
-    /// The encoded replies, end to end.
+    /// The encoded replies, concatenated.
     pub bytes: Vec<u8>,
-    /// Where each ends in `bytes`.
+    /// The end offset of each reply in `bytes`.
     pub ends: Vec<u32>,
-    /// Operations, by place and in order, that were not executed because another node leads their
-    /// partition: they may be asked of that one. Their replies are empty.
+    /// The ascending indices of the operations that were not executed because another node leads
+    /// their partition. They may be sent to that node. Their replies are empty.
     pub not_leader: Vec<u32>,
-    /// Operations, by place and in order, that were left before others of the batch were executed.
-    /// Their replies are empty.
-    pub left: Vec<u32>,
+    /// The ascending indices of the operations that were deferred although later ones were
+    /// executed. Their replies are empty.
+    pub deferred: Vec<u32>,
 }
 
-/// Bytes of replies that are gathered at most: the offsets of longer ones would not do.
+/// The maximum total size of merged replies, in bytes. It keeps the `u32` offsets from overflowing.
 const GATHERED_BYTES_MAX: usize = 1 << 31;
 
-/// What became of one operation of a batch.
+/// The result of one operation in a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part<'a> {
-    /// It was executed, or refused for good: this is its reply.
+pub enum OpResult<'a> {
+    /// The operation was executed or permanently rejected, with this reply.
     Answered(&'a [u8]),
-    /// It was not executed: another node leads its partition.
+    /// The operation was not executed, because another node leads its partition.
     NotLeader,
-    /// It was not begun, for the replies before it are long: it may be asked for again.
-    Left,
+    /// The operation was deferred, because the replies before it are large. It was not started and
+    /// may be sent again.
+    Deferred,
 }
 
 impl Replies {
@@ -475,78 +523,83 @@ impl Replies {
         Replies { bytes, ends, ..Replies::default() }
     }
 
-    /// The replies of an operation after the other. Operations left at the end get none.
-    /// `refuse` answers an operation by place whose reply does not fit in with the others.
+    /// Builds the replies from the result of each operation, in order. Trailing deferred operations
+    /// get no entry.
+    ///
+    /// If a reply would exceed the total size limit, `refuse` receives the operation's index and
+    /// writes an error instead.
     pub fn gather<'a>(
-        parts: impl IntoIterator<Item = Part<'a>>,
+        parts: impl IntoIterator<Item = OpResult<'a>>,
         refuse: impl Fn(usize, &mut Vec<u8>),
     ) -> Replies {
         let mut replies = Replies::default();
         for part in parts {
             let place = replies.len() as u32;
             match part {
-                Part::Answered(reply) if replies.bytes.len() + reply.len() > GATHERED_BYTES_MAX => {
+                OpResult::Answered(reply)
+                    if replies.bytes.len() + reply.len() > GATHERED_BYTES_MAX =>
+                {
                     refuse(place as usize, &mut replies.bytes);
                 }
-                Part::Answered(reply) => replies.bytes.extend_from_slice(reply),
-                Part::NotLeader => replies.not_leader.push(place),
-                Part::Left => replies.left.push(place),
+                OpResult::Answered(reply) => replies.bytes.extend_from_slice(reply),
+                OpResult::NotLeader => replies.not_leader.push(place),
+                OpResult::Deferred => replies.deferred.push(place),
             }
             replies.end();
         }
-        while let Some(last) = replies.left.last()
+        while let Some(last) = replies.deferred.last()
             && *last as usize + 1 == replies.len()
         {
-            replies.left.pop();
+            replies.deferred.pop();
             replies.ends.pop();
         }
         replies
     }
 
-    /// What became of the operation at `index`.
+    /// Returns the result of the operation at `index`.
     #[inline]
-    pub fn part(&self, index: usize) -> Part<'_> {
+    pub fn result(&self, index: usize) -> OpResult<'_> {
         let is_in =
             |places: &[u32]| !places.is_empty() && places.binary_search(&(index as u32)).is_ok();
-        if index >= self.len() || is_in(&self.left) {
-            Part::Left
+        if index >= self.len() || is_in(&self.deferred) {
+            OpResult::Deferred
         } else if is_in(&self.not_leader) {
-            Part::NotLeader
+            OpResult::NotLeader
         } else {
-            Part::Answered(self.get(index))
+            OpResult::Answered(self.get(index))
         }
     }
 
-    /// How many replies there are.
+    /// Returns the number of replies.
     #[inline]
     pub fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no replies.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
 
-    /// Notes that a reply has been written up to the end of `bytes`.
+    /// Finishes the current reply at the end of `bytes`.
     #[inline]
     pub fn end(&mut self) {
         self.ends.push(self.bytes.len() as u32);
     }
 
-    /// Takes back what was written since the last reply ended.
-    pub fn retract(&mut self) {
+    /// Discards the bytes written since the last finished reply.
+    pub fn discard_partial(&mut self) {
         self.bytes.truncate(self.ends.last().map_or(0, |end| *end as usize));
     }
 
-    /// Appends a whole reply.
+    /// Appends a complete reply.
     pub fn push(&mut self, reply: &[u8]) {
         self.bytes.extend_from_slice(reply);
         self.end();
     }
 
-    /// Where the reply at `index` begins in `bytes`.
+    /// Returns the offset in `bytes` of the reply at `index`.
     #[inline]
     pub fn start(&self, index: usize) -> usize {
         match index {
@@ -555,18 +608,18 @@ impl Replies {
         }
     }
 
-    /// The reply at `index`.
+    /// Returns the reply at `index`.
     #[inline]
     pub fn get(&self, index: usize) -> &[u8] {
         &self.bytes[self.start(index)..self.ends[index] as usize]
     }
 
-    /// Forgets the replies and keeps the buffers.
+    /// Removes all replies and retains the buffers.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.ends.clear();
         self.not_leader.clear();
-        self.left.clear();
+        self.deferred.clear();
     }
 }
 
@@ -578,7 +631,7 @@ impl Serialize for Replies {
         tuple.serialize_element(serde_bytes::Bytes::new(&self.bytes))?;
         tuple.serialize_element(serde_bytes::Bytes::new(&ends))?;
         tuple.serialize_element(&self.not_leader)?;
-        tuple.serialize_element(&self.left)?;
+        tuple.serialize_element(&self.deferred)?;
         tuple.end()
     }
 }
@@ -586,7 +639,8 @@ impl Serialize for Replies {
 impl<'de> Deserialize<'de> for Replies {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         type Parts<'de> = (serde_bytes::ByteBuf, &'de serde_bytes::Bytes, Vec<u32>, Vec<u32>);
-        let (bytes, ends, not_leader, left): Parts<'de> = Deserialize::deserialize(deserializer)?;
+        let (bytes, ends, not_leader, deferred): Parts<'de> =
+            Deserialize::deserialize(deserializer)?;
         let bytes = bytes.into_vec();
         let (ends, rest) = ends.as_chunks::<4>();
         let ends: Vec<u32> = ends.iter().map(|end| u32::from_le_bytes(*end)).collect();
@@ -594,14 +648,14 @@ impl<'de> Deserialize<'de> for Replies {
             places.last().is_none_or(|last| (*last as usize) < ends.len())
                 && places.is_sorted_by(|one, next| one < next)
         };
-        if !fits(&not_leader) || !fits(&left) {
+        if !fits(&not_leader) || !fits(&deferred) {
             return Err(de::Error::custom("replies: places of operations that there are not"));
         }
         let whole = ends.last().map_or(0, |end| *end as usize) == bytes.len();
         if !rest.is_empty() || !ends.is_sorted() || !whole {
             return Err(de::Error::custom("replies: ends do not fit the bytes"));
         }
-        Ok(Replies { bytes, ends, not_leader, left })
+        Ok(Replies { bytes, ends, not_leader, deferred })
     }
 }
 
@@ -623,7 +677,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_come_back_as_pushed() {
+    fn batch_returns_pushed_operations() {
         let batch = sample();
         let args = |index: usize| batch.op(index).args.iter().map(<[u8]>::to_vec).collect();
         let all: Vec<Vec<Vec<u8>>> = (0..3).map(args).collect();
@@ -634,7 +688,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wire_keeps_a_batch_and_its_replies() {
+    fn batch_and_replies_round_trip() {
         let batch = sample();
         let bytes = rmp_serde::to_vec(&batch).unwrap();
         assert_eq!(rmp_serde::from_slice::<Batch>(&bytes).unwrap(), batch);
@@ -642,13 +696,13 @@ mod tests {
         replies.push(b"+OK\r\n");
         replies.push(b"");
         replies.push(b"");
-        (replies.not_leader, replies.left) = (vec![1], vec![2]);
+        (replies.not_leader, replies.deferred) = (vec![1], vec![2]);
         let bytes = rmp_serde::to_vec(&replies).unwrap();
         assert_eq!(rmp_serde::from_slice::<Replies>(&bytes).unwrap(), replies);
     }
 
     #[test]
-    fn damaged_batches_are_refused_or_safe_to_walk() {
+    fn corrupt_batches_are_rejected_or_safe_to_iterate() {
         let bytes = rmp_serde::to_vec(&sample()).unwrap();
         for at in 0..bytes.len() {
             for flip in [0x01, 0x80, 0xff] {
@@ -662,13 +716,14 @@ mod tests {
     }
 
     #[test]
-    fn replies_are_gathered_by_what_became_of_each_operation() {
-        use Part::{Answered, Left, NotLeader};
-        let parts = [Left, Answered(b"one"), NotLeader, Left, Answered(b""), Left, Left];
+    fn gather_preserves_each_operation_result() {
+        use OpResult::{Answered, Deferred, NotLeader};
+        let parts =
+            [Deferred, Answered(b"one"), NotLeader, Deferred, Answered(b""), Deferred, Deferred];
         let replies = Replies::gather(parts, |_, _| {});
-        assert_eq!((replies.len(), &replies.left[..]), (5, &[0, 3][..]));
-        let told: Vec<Part<'_>> = (0..parts.len()).map(|index| replies.part(index)).collect();
+        assert_eq!((replies.len(), &replies.deferred[..]), (5, &[0, 3][..]));
+        let told: Vec<OpResult<'_>> = (0..parts.len()).map(|index| replies.result(index)).collect();
         assert_eq!(told, parts, "what is left at the end is told by the lack of a reply");
-        assert_eq!(Replies::gather([Left, Left], |_, _| {}), Replies::default());
+        assert_eq!(Replies::gather([Deferred, Deferred], |_, _| {}), Replies::default());
     }
 }

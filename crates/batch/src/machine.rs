@@ -1,35 +1,36 @@
-//! What a partition runs, as far as the partition cares.
+//! The state machine that a partition runs, and the cost limits of a transaction.
 //!
-//! The cores order, lock, log and commit operations without knowing what they mean; a
-//! [`Machine`] gives them their meaning. The Redis commands are one (`command::Redis`), the
-//! registers of the tests another. A machine must be deterministic: a replica that runs the
-//! same operations at the same stamps holds the same tables.
+//! The cores order, lock, log and commit operations without interpreting them. A [`StateMachine`]
+//! defines their meaning. The Redis commands are one implementation, and the registers used in
+//! tests are another. An implementation must be deterministic: replicas that run the same
+//! operations at the same timestamps must end up with the same tables.
 
 use crate::refusal::Refusal;
 use crate::{Batch, Op, OpCode, OpHead, Replies};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_store::tables::{Access, Tables};
-use quorate_store::waiters::Stand;
+use quorate_store::waiters::WaitTarget;
 use std::collections::BTreeMap;
 
-/// How much of a partition an operation touches.
+/// The part of a partition that an operation accesses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// The keys it names.
+    /// Only the keys named in the arguments.
     Keys,
-    /// The whole partition, under a lock of its own when it writes.
+    /// The whole partition. A write takes a partition-wide lock.
     Partition,
-    /// The whole partition, looked at by itself: each partition at its own moment, but none
-    /// before what was acknowledged.
-    Glance,
+    /// The whole partition, read independently of other partitions. Each partition is read at a
+    /// different moment, but every read reflects all acknowledged writes.
+    PartitionRead,
 }
 
-/// How many copies of an eventual table an operation reaches before its client is answered.
+/// The number of replicas of an eventual table that an operation must reach before the client gets
+/// a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quorum {
-    /// Copies that are looked at first.
+    /// The number of replicas to read before executing the operation.
     pub read: u8,
-    /// Copies that have what it wrote.
+    /// The number of replicas that must have the write.
     pub write: u8,
 }
 
@@ -39,38 +40,40 @@ impl Default for Quorum {
     }
 }
 
-/// The meaning of operations.
-pub trait Machine: 'static {
-    /// Whether the machine has such an operation: asked of everything that comes from a peer.
+/// A deterministic state machine, which defines the meaning of operations.
+pub trait StateMachine: 'static {
+    /// Returns whether `code` is a valid operation. Every operation from a peer is checked.
     fn knows(code: OpCode) -> bool;
 
-    /// Whether it has all of these.
+    /// Returns whether all of `heads` have valid operation codes.
     fn knows_all(mut heads: impl Iterator<Item = OpHead>) -> bool {
         heads.all(|head| Self::knows(head.code))
     }
 
-    /// What the operation may do to what it touches.
+    /// Returns whether the operation reads or writes.
     fn access(code: OpCode) -> Access;
 
-    /// Whether the operation may need more memory: refused while there is none to have.
+    /// Returns whether the operation may increase memory usage. Such operations are rejected at the
+    /// memory limit.
     fn grows(_: OpCode) -> bool {
         false
     }
 
-    /// Whether the operation looks for something in the values of its keys, so that they had better be
-    /// in the processor's cache.
-    fn goes_through(_: OpCode) -> bool {
+    /// Returns whether the operation searches inside the values of its keys, which makes them worth
+    /// prefetching into the CPU cache.
+    fn scans_values(_: OpCode) -> bool {
         false
     }
 
-    /// How much the operation touches.
+    /// Returns the part of the partition that the operation accesses.
     fn scope(code: OpCode) -> Scope;
 
-    /// Visits the keys the operation names, each with its table (a few commands name keys of a
-    /// table other than their own), in order; duplicates are visited again.
+    /// Calls `visit` for each key that the operation names, in order and including duplicates. Each
+    /// key comes with its table, because a few commands name keys in another table.
     fn keys(op: &Op<'_>, visit: &mut dyn FnMut(TableIndex, &[u8]));
 
-    /// Whether the operation may answer or store the same element more often than it has arguments.
+    /// Returns whether the operation may return or store the same element more times than it has
+    /// arguments, as `SRANDMEMBER` does with a negative count.
     fn repeats(_: OpCode) -> bool {
         false
     }
@@ -81,65 +84,71 @@ pub trait Machine: 'static {
         false
     }
 
-    /// Whether the operation may look at keys that it does not name.
-    fn roams(_: &Op<'_>) -> bool {
+    /// Returns whether the operation may read keys that it does not name, as `SORT` with a pattern
+    /// does.
+    fn has_dynamic_keys(_: &Op<'_>) -> bool {
         false
     }
 
-    /// About how many bytes the operation's reply takes beyond a few; `values` tells how many its
-    /// keys hold, and is not asked where the reply is short whatever they are.
+    /// Estimates the size of the reply in bytes, ignoring a small constant overhead. `values`
+    /// returns the total size of the keys' values, and is not called if the reply is always short.
     fn reply_bytes(_: &Op<'_>, _values: &mut dyn FnMut() -> usize) -> usize {
         0
     }
 
-    /// About how many bytes the operation goes through beyond those that it takes and replies with;
-    /// `values` tells how many its keys hold, and is not asked where it goes through few.
-    fn effort(_: &Op<'_>, _values: &mut dyn FnMut() -> usize) -> usize {
+    /// Estimates the bytes that the operation processes in addition to its arguments and reply.
+    /// `values` returns the total size of the keys' values, and is not called for cheap operations.
+    fn cost(_: &Op<'_>, _values: &mut dyn FnMut() -> usize) -> usize {
         0
     }
 
-    /// By how many bytes the operation may make a value longer, if that is more than its arguments
-    /// have; [`usize::MAX`] if it depends on what the tables hold.
-    fn stretches(_: &Op<'_>) -> usize {
+    /// Returns the maximum number of bytes by which the operation can extend a value, if that
+    /// exceeds the size of its arguments. Returns [`usize::MAX`] if the amount depends on the
+    /// stored data.
+    fn max_growth(_: &Op<'_>) -> usize {
         0
     }
 
-    /// How many bytes the operation may add to those that its keys hold, beyond its own arguments;
-    /// `values` tells how many those are. Asked of operations on one partition that stretch.
+    /// Returns the number of bytes that the operation may add to its keys' values, beyond its own
+    /// arguments. `values` returns the current total size of those values.
+    ///
+    /// Called only for single-partition operations for which [`StateMachine::max_growth`] is non-zero.
     fn growth(_: &Op<'_>, _values: &mut dyn FnMut() -> usize) -> usize {
         0
     }
 
-    /// How many copies an operation on an eventual table reaches; `usual` is the table's.
+    /// Returns the quorum for an operation on an eventual table. `usual` is the table's default.
     fn quorum(_: &Op<'_>, usual: Quorum) -> Quorum {
         usual
     }
 
-    /// Whether a reply says that its operation was not carried out.
+    /// Returns whether a reply reports that its operation was not executed.
     fn has_failed(_reply: &[u8]) -> bool {
         false
     }
 
-    /// Runs the operation as of `now` and appends its reply.
+    /// Executes the operation at timestamp `now` and appends its reply.
     ///
-    /// Never fails: an operation that cannot be carried out changes nothing and replies with an
-    /// error. Expired items are as good as absent ([`Tables::get`] hides them).
+    /// This never fails: an operation that cannot be executed changes nothing and replies with an
+    /// error. Expired items count as absent ([`Tables::get`] hides them).
     fn run(op: &Op<'_>, tables: &mut Tables, now: Millis, reply: &mut Vec<u8>);
 
-    /// How many clients could be served that want this of a key, each with an element;
-    /// [`quorate_store::waiters::ALL`] if what is there serves all of them. Asked of the leader alone.
-    fn available(_: &mut Tables, _: Stand<'_>) -> usize {
+    /// Returns how many clients blocked on this key and condition could be served with one element
+    /// each, or [`quorate_store::waiters::ALL`] if the value satisfies all of them. Called only on
+    /// the leader.
+    fn available(_: &mut Tables, _: WaitTarget<'_>) -> usize {
         0
     }
 
-    /// Appends the operation's reply if it is the same whatever the tables hold; else nothing, and
-    /// false.
-    fn foretell(_: &Op<'_>, _: &mut Vec<u8>) -> bool {
+    /// Appends the operation's reply and returns `true` if the reply does not depend on the stored
+    /// data. Otherwise appends nothing and returns `false`.
+    fn constant_reply(_: &Op<'_>, _: &mut Vec<u8>) -> bool {
         false
     }
 
-    /// Concludes what an operation on keys of several partitions comes to, from what they have answered:
-    /// appends its reply, and tells the operations that are to follow, where the questions went.
+    /// Completes a multi-partition operation from the partitions' replies to its queries. Appends
+    /// the final reply, and passes any follow-up operations for the queried partitions to the
+    /// callback.
     fn conclude(
         _: &Op<'_>,
         _answers: &[Answered<'_>],
@@ -148,95 +157,98 @@ pub trait Machine: 'static {
     ) {
     }
 
-    /// Appends the error that tells a client why its operation was not served.
+    /// Appends the error reply for `refusal`.
     fn refuse(refusal: &Refusal, reply: &mut Vec<u8>);
 }
 
-/// A question that was asked of a key, and the reply to it.
+/// A query on a key, together with its reply.
 #[derive(Clone, Copy)]
 pub struct Answered<'a> {
-    /// What was asked.
+    /// The query.
     pub op: Op<'a>,
-    /// What was replied.
+    /// The encoded reply.
     pub reply: &'a [u8],
 }
 
-/// How many bytes of values the operations of a transaction may go through, and make, beside those of
-/// the greatest of them: all of it is done in one turn of each node that has a part in it.
-pub const EFFORT_TOGETHER_MAX: usize = 128 << 20;
+/// The maximum number of value bytes that a transaction's operations may process and create,
+/// excluding the most expensive operation. Each participating node does all of this work without
+/// yielding.
+pub const TXN_COST_MAX: usize = 128 << 20;
 
-/// How many elements the collections may have that a partition gives to another node in one
-/// transaction: each of them is put in its place there in the same turn, and on every replica again.
-pub const ELEMENTS_TOGETHER_MAX: usize =
+/// The maximum total number of elements in the collections that a partition sends to another node
+/// in one transaction. The receiver inserts all elements without yielding, and every replica
+/// repeats that work.
+pub const TXN_ELEMENTS_MAX: usize =
     if cfg!(test) || quorate_base::TESTING { 1 << 10 } else { 1 << 24 };
 
-/// What operations that are run together go through and make, in bytes of values.
+/// The accumulated cost of operations that run together, in value bytes processed and created.
 #[derive(Clone, Debug, Default)]
-pub struct Effort {
+pub struct TxnCost {
     total: usize,
     greatest: usize,
 }
 
-impl Effort {
-    /// One more of them, or of the values that they need.
+impl TxnCost {
+    /// Adds the cost of one operation, or of one value that the operations need.
     ///
     /// # Errors
-    /// When it is more than a turn allows.
-    pub fn add(&mut self, bytes: usize) -> Result<(), TooMuch> {
+    /// Fails if the total without the largest cost exceeds [`TXN_COST_MAX`].
+    pub fn add(&mut self, bytes: usize) -> Result<(), CostLimit> {
         self.total = self.total.saturating_add(bytes);
         self.greatest = self.greatest.max(bytes);
-        match self.total - self.greatest > EFFORT_TOGETHER_MAX {
-            true => Err(TooMuch),
+        match self.total - self.greatest > TXN_COST_MAX {
+            true => Err(CostLimit),
             false => Ok(()),
         }
     }
 }
 
-/// Operations go through more than [`EFFORT_TOGETHER_MAX`], or answer more than
-/// [`ANSWERS_TOGETHER_MAX`].
+/// The error for a transaction whose cost exceeds [`TXN_COST_MAX`] or whose replies exceed
+/// [`TXN_REPLY_BYTES_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TooMuch;
+pub struct CostLimit;
 
-/// How many bytes of values the operation goes through and makes where a key holds what `value`
-/// tells.
-pub fn effort_of<M: Machine>(op: &Op<'_>, value: impl Fn(TableIndex, &[u8]) -> usize) -> usize {
+/// Returns the number of value bytes that the operation processes and creates. `value` returns the
+/// size of a key's value.
+pub fn cost_of<M: StateMachine>(op: &Op<'_>, value: impl Fn(TableIndex, &[u8]) -> usize) -> usize {
     let mut held = || {
         let mut bytes = 0;
         M::keys(op, &mut |table, key| bytes += value(table, key));
         bytes
     };
-    let grown = if M::stretches(op) > 0 { M::growth(op, &mut held) } else { 0 };
-    M::effort(op, &mut held).saturating_add(grown)
+    let grown = if M::max_growth(op) > 0 { M::growth(op, &mut held) } else { 0 };
+    M::cost(op, &mut held).saturating_add(grown)
 }
 
-/// Adds up what the operations go through, run one after the other on what `value` tells that the
-/// keys hold now.
+/// Checks the estimated cost of running the batch in order. `value` returns the current size of a
+/// key's value.
 ///
-/// What an earlier operation may have written is taken to be as long as anything it was given.
+/// A value that an earlier operation may have written is assumed to be as large as the largest
+/// input of that operation.
 ///
 /// # Errors
-/// When it is more than a turn allows.
-pub fn foresee_effort<M: Machine>(
+/// Fails if the estimate exceeds the cost limit.
+pub fn check_estimated_cost<M: StateMachine>(
     batch: &Batch,
     value: impl Fn(TableIndex, &[u8]) -> usize,
-) -> Result<(), TooMuch> {
-    let toils = |op: Op<'_>| M::stretches(&op) > 0 || M::effort(&op, &mut || 1) > 0;
-    if !batch.iter().any(toils) {
+) -> Result<(), CostLimit> {
+    let is_costly = |op: Op<'_>| M::max_growth(&op) > 0 || M::cost(&op, &mut || 1) > 0;
+    if !batch.iter().any(is_costly) {
         return Ok(());
     }
-    let mut effort = Effort::default();
+    let mut effort = TxnCost::default();
     let mut made: BTreeMap<(TableIndex, Vec<u8>), usize> = BTreeMap::new();
     for op in batch.iter() {
         let held = |table: TableIndex, key: &[u8]| {
             let made = made.get(&(table, key.to_vec())).copied().unwrap_or(0);
             made.max(value(table, key))
         };
-        let bytes = effort_of::<M>(&op, held);
+        let bytes = cost_of::<M>(&op, held);
         effort.add(bytes)?;
         if M::access(op.head.code) == Access::Write {
             let mut longest = op.args.iter().map(<[u8]>::len).sum::<usize>();
             M::keys(&op, &mut |table, key| longest = longest.max(held(table, key)));
-            if M::stretches(&op) > 0 {
+            if M::max_growth(&op) > 0 {
                 longest = longest.max(M::growth(&op, &mut || 0));
             }
             let mut written = Vec::new();
@@ -247,16 +259,21 @@ pub fn foresee_effort<M: Machine>(
     Ok(())
 }
 
-/// How many bytes the replies of a transaction may have, beside the longest of them: they are made in
-/// one turn of each node that has a part in it, travel together, and meet at one node.
-pub const ANSWERS_TOGETHER_MAX: usize = 128 << 20;
+/// The maximum total size in bytes of a transaction's replies, excluding the largest. Each
+/// participant builds its replies without yielding and sends them together, and one node collects
+/// them all.
+pub const TXN_REPLY_BYTES_MAX: usize = 128 << 20;
 
-/// The longest of them may be as long as a value, and fits one frame.
-pub const LONGEST_ANSWER_MAX: usize = (1 << 29) + (1 << 20);
+/// The maximum size in bytes of a transaction's largest reply. It allows for a maximum-size value
+/// and fits in one frame.
+pub const LARGEST_REPLY_BYTES_MAX: usize = (1 << 29) + (1 << 20);
 
-/// Whether the replies are likely to be longer than a transaction's may be, where keys hold what
-/// `value` tells: an estimate, which may be too high. They are measured before they are kept then.
-pub fn may_answer_too_much<'a, M: Machine>(
+/// Returns whether the replies may exceed a transaction's size limit. `value` returns the size of a
+/// key's value.
+///
+/// The estimate may be too high, so on `true` the caller measures the real replies before accepting
+/// them.
+pub fn may_exceed_reply_limit<'a, M: StateMachine>(
     mut ops: impl Iterator<Item = Op<'a>>,
     value: impl Fn(TableIndex, &[u8]) -> usize,
 ) -> bool {
@@ -268,62 +285,63 @@ pub fn may_answer_too_much<'a, M: Machine>(
             bytes
         });
         total = total.saturating_add(bytes);
-        total > ANSWERS_TOGETHER_MAX
+        total > TXN_REPLY_BYTES_MAX
     })
 }
 
-/// How long the replies of a transaction are, as far as they are made.
+/// The running size of a transaction's replies, checked against the limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct AnswerBytes {
+pub struct TxnReplyBytes {
     total: usize,
     longest: usize,
 }
 
-impl AnswerBytes {
-    /// One more reply has been written, up to the end of `replies`.
+impl TxnReplyBytes {
+    /// Finishes the reply at the end of `replies` and adds its size.
     ///
     /// # Errors
-    /// When they are too long with it: the transaction is not to be executed.
-    pub fn end(&mut self, replies: &mut Replies) -> Result<(), TooMuch> {
+    /// Fails if the replies now exceed a limit. The transaction must not be executed.
+    pub fn end(&mut self, replies: &mut Replies) -> Result<(), CostLimit> {
         let begun = replies.start(replies.len());
         replies.end();
         self.add(replies.bytes.len() - begun)
     }
 
-    /// The replies of another share have come.
+    /// Adds the sizes of the replies from another part of the transaction.
     ///
     /// # Errors
-    /// As [`AnswerBytes::end`].
-    pub fn join(&mut self, replies: &Replies) -> Result<(), TooMuch> {
+    /// As for [`TxnReplyBytes::end`].
+    pub fn join(&mut self, replies: &Replies) -> Result<(), CostLimit> {
         (0..replies.len()).try_for_each(|index| self.add(replies.get(index).len()))
     }
 
-    /// One more reply has so many bytes.
+    /// Adds one reply of `bytes` bytes.
     ///
     /// # Errors
-    /// As [`AnswerBytes::end`].
-    pub fn add(&mut self, bytes: usize) -> Result<(), TooMuch> {
+    /// As for [`TxnReplyBytes::end`].
+    pub fn add(&mut self, bytes: usize) -> Result<(), CostLimit> {
         self.total = self.total.saturating_add(bytes);
         self.longest = self.longest.max(bytes);
-        let fits =
-            self.longest <= LONGEST_ANSWER_MAX && self.total - self.longest <= ANSWERS_TOGETHER_MAX;
-        if fits { Ok(()) } else { Err(TooMuch) }
+        let fits = self.longest <= LARGEST_REPLY_BYTES_MAX
+            && self.total - self.longest <= TXN_REPLY_BYTES_MAX;
+        if fits { Ok(()) } else { Err(CostLimit) }
     }
 }
 
-/// What operations reply, if that is the same whatever the tables hold.
-pub fn foretell_all<'a, M: Machine>(ops: impl Iterator<Item = Op<'a>>) -> Option<Replies> {
+/// Returns the replies to `ops` if none of them depends on the stored data.
+pub fn constant_replies<'a, M: StateMachine>(ops: impl Iterator<Item = Op<'a>>) -> Option<Replies> {
     let mut replies = Replies::with_capacity(ops.size_hint().0);
     for op in ops {
-        M::foretell(&op, &mut replies.bytes).then(|| replies.end())?;
+        M::constant_reply(&op, &mut replies.bytes).then(|| replies.end())?;
     }
     Some(replies)
 }
 
-/// Why an operation is not given its reply, which is too long.
-pub fn too_long<M: Machine>(head: OpHead) -> Refusal {
+/// Returns the error for an operation whose reply is too large. For a write, the error states that
+/// the write was applied.
+pub fn too_long<M: StateMachine>(head: OpHead) -> Refusal {
     match M::access(head.code) {
         Access::Read => Refusal::TooLong,
-        Access::Write => Refusal::Untold,
+        Access::Write => Refusal::AppliedReplyTooLarge,
     }
 }

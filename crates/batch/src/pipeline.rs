@@ -1,30 +1,31 @@
-//! Which of a connection's pipelined commands may start.
+//! Dependency tracking for a connection's pipelined commands.
 //!
-//! A connection's commands take effect in the order sent, as far as any client can tell: two of them
-//! that name the same key do so one after the other, also if both only read it: what another client
-//! writes in between must not be seen by the first of them and missed by the second. Commands that
-//! have nothing in common may be under way together, whatever stands between them. So each waits for
-//! exactly those before it that it overlaps with.
+//! Commands must appear to take effect in the order sent. Two commands that name the same key
+//! therefore run in order, even if both are reads: otherwise the first could see another client's
+//! write that the second misses. Commands with no key in common may run concurrently, regardless of
+//! the commands between them. Each command thus waits for exactly the earlier commands that it
+//! overlaps with.
 //!
-//! Operations of one *lane* (those that one destination serves) keep their order by themselves:
-//! their destination takes them as they come. There it is enough that the earlier one has
-//! started. A transaction has no lane, and what it overlaps with waits for its end.
+//! A *lane* is the queue of operations for one destination. The destination executes them in
+//! arrival order, so within a lane the earlier operation only needs to have started. A transaction
+//! has no lane, so overlapping commands wait until it finishes.
 //!
-//! Keys are known by a hash: two that share one wait for each other in vain, and no harm is done.
+//! Keys are identified by hash. A collision only causes an unnecessary wait.
 
 use hashbrown::HashMap;
-use quorate_base::rules::{Rule, kept};
+use quorate_base::rules::{Rule, enabled};
 use std::collections::BTreeSet;
 
-/// The order of commands that were gathered together.
+/// The dependency graph of commands that were received together.
 #[derive(Debug, Default)]
 pub(crate) struct Pipeline {
     commands: Vec<PipelinedCommand>,
-    /// The command that names a key last: it has waited for those before it.
+    /// The last command that names each key hash. It already depends on the earlier commands on
+    /// that key.
     latest: HashMap<u64, u32, foldhash::fast::FixedState>,
-    /// The last command that may not overlap with anything.
-    alone: Option<u32>,
-    /// May start; the earliest goes first.
+    /// The last exclusive command, which may not run concurrently with any other.
+    last_exclusive: Option<u32>,
+    /// The commands that may start. The earliest starts first.
     ready: BTreeSet<u32>,
 }
 
@@ -32,10 +33,10 @@ pub(crate) struct Pipeline {
 struct PipelinedCommand {
     lane: Option<u16>,
     progress: CommandProgress,
-    /// How many before it it waits for.
+    /// The number of earlier commands that this command still waits for.
     waits: u32,
-    /// Who waits for it.
-    followers: Vec<u32>,
+    /// The commands that wait for this command.
+    dependents: Vec<u32>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,33 +54,33 @@ impl Pipeline {
         Pipeline { commands: Vec::with_capacity(commands), latest, ..Pipeline::default() }
     }
 
-    /// Adds a command that names these keys, behind all there are. Returns its number: they are counted
-    /// from 0.
+    /// Appends a command that names `keys`. Returns its number, starting at 0.
     pub(crate) fn push(&mut self, lane: Option<u16>, keys: impl IntoIterator<Item = u64>) -> u32 {
         let number = self.add(lane);
-        let mut before: Vec<u32> = self.alone.into_iter().collect();
+        let mut before: Vec<u32> = self.last_exclusive.into_iter().collect();
         before.extend(keys.into_iter().filter_map(|key| self.latest.insert(key, number)));
         self.follow(number, before);
         number
     }
 
-    /// Adds a command that waits for all before it and holds back all behind it.
-    pub(crate) fn push_alone(&mut self, lane: Option<u16>) -> u32 {
+    /// Appends an exclusive command, which waits for all earlier commands and blocks all later
+    /// ones.
+    pub(crate) fn push_exclusive(&mut self, lane: Option<u16>) -> u32 {
         let number = self.add(lane);
-        let first = self.alone.unwrap_or(0);
+        let first = self.last_exclusive.unwrap_or(0);
         self.follow(number, (first..number).collect());
         // Unlike `clear`, this takes no time in proportion to the capacity when repeated.
         self.latest = HashMap::default();
-        self.alone = Some(number);
+        self.last_exclusive = Some(number);
         number
     }
 
-    /// The command that may start next, the earliest of those that may.
+    /// Returns the earliest command that may start.
     pub(crate) fn next(&self) -> Option<u32> {
         self.ready.first().copied()
     }
 
-    /// A command that may start does.
+    /// Marks a ready command as started.
     pub(crate) fn start(&mut self, number: u32) {
         let ready = self.ready.remove(&number);
         assert!(ready, "a command starts once, when it may");
@@ -90,7 +91,7 @@ impl Pipeline {
         }
     }
 
-    /// A command that was started has had its effect.
+    /// Marks a started command as finished.
     pub(crate) fn end(&mut self, number: u32) {
         let command = &mut self.commands[number as usize];
         assert_eq!(
@@ -112,10 +113,10 @@ impl Pipeline {
         before.dedup();
         let lane = self.commands[number as usize].lane;
         let mut waits = 0;
-        if !kept(Rule::PipelinesKeepOrder) {
+        if !enabled(Rule::PipelinesKeepOrder) {
             before.clear();
         }
-        // A command may name a key twice, and does not wait for itself.
+        // A command that names a key twice must not wait for itself.
         for earlier in before.into_iter().filter(|earlier| *earlier != number) {
             let earlier = &mut self.commands[earlier as usize];
             let over = match earlier.progress {
@@ -124,7 +125,7 @@ impl Pipeline {
                 CommandProgress::Done => true,
             };
             if !over {
-                earlier.followers.push(number);
+                earlier.dependents.push(number);
                 waits += 1;
             }
         }
@@ -134,9 +135,10 @@ impl Pipeline {
         }
     }
 
-    /// Those followers of a command to which this applies no longer wait for it.
+    /// Removes the dependency on command `number` from each dependent command that matches
+    /// `applies`.
     fn release(&mut self, number: u32, applies: impl Fn(&PipelinedCommand) -> bool) {
-        let mut followers = std::mem::take(&mut self.commands[number as usize].followers);
+        let mut followers = std::mem::take(&mut self.commands[number as usize].dependents);
         followers.retain(|&follower| {
             let command = &mut self.commands[follower as usize];
             if !applies(command) {
@@ -148,7 +150,7 @@ impl Pipeline {
             }
             false
         });
-        self.commands[number as usize].followers = followers;
+        self.commands[number as usize].dependents = followers;
     }
 }
 

@@ -1,41 +1,41 @@
-//! Why a request was not served, as its client is told.
+//! The reasons for which a request can fail, as reported to the client.
 
 use quorate_base::ids::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
-/// Why a request was not served.
+/// The reason why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The node that serves the partition cannot be reached.
+    /// The node that serves the partition is unreachable.
     Unreachable(NodeId),
-    /// The partition is not served by the node that was asked.
+    /// The node that received the request does not lead the partition.
     NotLeader,
-    /// No node leads the partition: a majority of its replicas cannot be reached.
+    /// The partition has no leader, because a majority of its replicas is unreachable.
     NoLeader(PartitionId),
-    /// The leader lost its office with the request under way, and what became of it is not known.
+    /// The leader lost leadership while the request was in flight. The outcome is unknown.
     Unknown(PartitionId),
-    /// The leader lost its office before the request was logged for good: it was not executed.
-    Deposed(PartitionId),
-    /// What is asked, or would be answered to a read, is longer than can be carried: nothing was
-    /// executed.
+    /// The leader lost leadership before the request was committed. The request was not executed.
+    LeadershipLost(PartitionId),
+    /// The request, or the reply to a read, exceeds the size limit. Nothing was executed.
     TooLong,
-    /// The request waited too long for a key that a transaction holds.
+    /// The request timed out waiting for a key that a transaction has locked.
     Locked,
-    /// It lost its locks too many times in a row.
+    /// The request lost its locks too many times in a row.
     Contention,
-    /// The node's tables have reached their limit.
-    Full,
-    /// The node is stopping.
+    /// The node's tables have reached the memory limit.
+    OutOfMemory,
+    /// The node is shutting down.
     Stopping,
-    /// The write was applied, and its reply is longer than can be carried.
-    Untold,
-    /// The read was not executed, for the replies of what was logged with it are long.
-    Crowded,
-    /// So many keys are not gathered at one node.
-    Gathers(u32),
-    /// The operations of a transaction go through, or answer with, too many bytes of values together:
-    /// nothing was executed.
-    TooMuch,
-    /// A script that has run for long holds the key.
+    /// The write was applied, but its reply exceeds the size limit.
+    AppliedReplyTooLarge,
+    /// The read was not executed, because the replies to the operations logged with it are too
+    /// large.
+    ReplyBudgetExceeded,
+    /// The request would collect too many keys on one node. The field is the number of keys.
+    TooManyKeys(u32),
+    /// The transaction's operations would process or return too many bytes in total. Nothing was
+    /// executed.
+    CostLimit,
+    /// A long-running script holds the key.
     Busy,
 }

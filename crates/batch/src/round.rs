@@ -1,20 +1,22 @@
-//! One batch, executed in parts: by several Buckets, by several leaders, at several times.
+//! Execution of one batch in parts, by several Buckets, by several leaders or in several attempts.
 //!
-//! What was executed is answered and never asked for again. Three places put replies together:
+//! An executed operation always returns its reply and is never sent again. Replies are merged in
+//! three places:
 //!
-//! - A node whose Buckets share a batch of another node gathers their replies: [`spread`], [`gather`].
-//! - A Session asks other leaders for what met a node that does not lead: [`Redirect`].
-//! - A Session asks for what was left once more: [`Flight`](super::flight::Flight).
+//! - A node that receives a batch from a peer splits it across its Buckets and merges their
+//!   replies: [`split`], [`gather`].
+//! - A Session redirects operations that reached a non-leader: [`Redirect`].
+//! - A Session resends deferred operations: [`InFlight`](super::in_flight::InFlight).
 
-use crate::machine::{Machine, too_long};
-use crate::{Batch, Op, OpHead, Part, Replies};
+use crate::machine::{StateMachine, too_long};
+use crate::{Batch, Op, OpHead, OpResult, Replies};
 use quorate_base::ids::PartitionId;
-use quorate_base::rules::{Rule, kept};
+use quorate_base::rules::{Rule, enabled};
 use quorate_store::tables::Access;
 use std::collections::BTreeMap;
 
-/// Divides a batch over Buckets; `place` says which one executes an operation.
-pub fn spread(batch: &Batch, place: impl Fn(&Op<'_>) -> usize) -> BTreeMap<usize, Batch> {
+/// Splits a batch by Bucket. `place` returns the Bucket that executes an operation.
+pub fn split(batch: &Batch, place: impl Fn(&Op<'_>) -> usize) -> BTreeMap<usize, Batch> {
     let mut shares: BTreeMap<usize, Batch> = BTreeMap::new();
     for op in batch.iter() {
         shares.entry(place(&op)).or_default().push_op(&op);
@@ -22,9 +24,9 @@ pub fn spread(batch: &Batch, place: impl Fn(&Op<'_>) -> usize) -> BTreeMap<usize
     shares
 }
 
-/// Puts the replies of the Buckets together that [`spread`] has chosen. What one Bucket left is left,
-/// whatever another one has executed after it.
-pub fn gather<M: Machine>(
+/// Merges the replies of the Buckets that [`split`] selected. An operation that one Bucket
+/// deferred stays deferred, even if another Bucket executed later operations.
+pub fn gather<M: StateMachine>(
     batch: &Batch,
     place: impl Fn(&Op<'_>) -> usize,
     done: &BTreeMap<usize, Replies>,
@@ -35,53 +37,55 @@ pub fn gather<M: Machine>(
         let bucket = place(&op);
         let next = next.entry(bucket).or_default();
         *next += 1;
-        let part = done.get(&bucket).map_or(Part::Left, |replies| replies.part(*next - 1));
-        is_cut |= part == Part::Left;
-        if is_cut && !kept(Rule::ExecutedIsAnswered) { Part::Left } else { part }
+        let part =
+            done.get(&bucket).map_or(OpResult::Deferred, |replies| replies.result(*next - 1));
+        is_cut |= part == OpResult::Deferred;
+        if is_cut && !enabled(Rule::ExecutedIsAnswered) { OpResult::Deferred } else { part }
     });
     Replies::gather(parts, |index, reply| refuse_long::<M>(batch.head(index), reply))
 }
 
-/// Answers an operation whose reply is too long to be given.
-pub(crate) fn refuse_long<M: Machine>(head: OpHead, reply: &mut Vec<u8>) {
+/// Appends the error for an operation whose reply is too large.
+pub(crate) fn refuse_long<M: StateMachine>(head: OpHead, reply: &mut Vec<u8>) {
     M::refuse(&too_long::<M>(head), reply);
 }
 
-/// What a leader made of an operation that met a node that does not lead.
+/// The result of an operation after it was redirected.
 #[derive(Debug)]
-enum Late {
+enum RedirectResult {
     Answered(Vec<u8>),
-    Left,
+    Deferred,
 }
 
-/// Operations of a batch that met a node which does not lead their partition, and what other nodes
-/// made of them. They were not executed, so they may be asked of the leader.
+/// The operations of a batch that reached a non-leader, and their results from other nodes. These
+/// operations were not executed, so it is safe to send them to the leader.
 #[derive(Debug)]
 pub struct Redirect {
-    late: BTreeMap<u32, Late>,
-    /// By place in the batch, in order.
-    open: Vec<u32>,
+    results: BTreeMap<u32, RedirectResult>,
+    /// The ascending batch indices of the operations that still need a leader.
+    pending: Vec<u32>,
 }
 
 impl Redirect {
-    /// Takes what met a node that does not lead, among these replies.
+    /// Takes the list of operations that reached a non-leader out of `replies`.
     pub fn of(replies: &mut Replies) -> Redirect {
-        Redirect { late: BTreeMap::new(), open: std::mem::take(&mut replies.not_leader) }
+        Redirect { results: BTreeMap::new(), pending: std::mem::take(&mut replies.not_leader) }
     }
 
-    /// Whether nothing is to be asked.
-    pub fn is_over(&self) -> bool {
-        self.open.is_empty()
+    /// Returns whether no operations remain to be sent.
+    pub fn is_done(&self) -> bool {
+        self.pending.is_empty()
     }
 
-    /// Takes what is to be asked, by destination: which operations, and these as a batch.
-    pub fn shares(
+    /// Takes the pending operations and groups them by destination. Each group has the original
+    /// indices and a batch of the operations.
+    pub fn take_by_destination(
         &mut self,
         batch: &Batch,
         route: impl Fn(PartitionId) -> usize,
     ) -> BTreeMap<usize, (Vec<u32>, Batch)> {
         let mut shares: BTreeMap<usize, (Vec<u32>, Batch)> = BTreeMap::new();
-        for index in self.open.drain(..) {
+        for index in self.pending.drain(..) {
             let op = batch.op(index as usize);
             let (indices, share) = shares.entry(route(op.head.partition)).or_default();
             indices.push(index);
@@ -90,44 +94,50 @@ impl Redirect {
         shares
     }
 
-    /// Takes what one destination answered; what it turned away is asked again.
+    /// Records the replies from one destination. Operations that again reached a non-leader become
+    /// pending again.
     pub fn take(&mut self, indices: &[u32], replies: &Replies) {
         for (place, index) in indices.iter().enumerate() {
-            match replies.part(place) {
-                Part::Answered(reply) => {
-                    self.late.insert(*index, Late::Answered(reply.to_vec()));
+            match replies.result(place) {
+                OpResult::Answered(reply) => {
+                    self.results.insert(*index, RedirectResult::Answered(reply.to_vec()));
                 }
-                // It has a leader: the Session asks that one once it has taken what is answered.
-                Part::Left => drop(self.late.insert(*index, Late::Left)),
-                Part::NotLeader => self.open.push(*index),
+                // The leader is known now. The Session resends the operation after consuming the
+                // other replies.
+                OpResult::Deferred => drop(self.results.insert(*index, RedirectResult::Deferred)),
+                OpResult::NotLeader => self.pending.push(*index),
             }
         }
-        self.open.sort_unstable();
+        self.pending.sort_unstable();
     }
 
-    /// Asks no node any more; `refuse` answers what is left over.
+    /// Stops redirecting. `refuse` writes an error reply for each pending operation.
     pub fn give_up(&mut self, batch: &Batch, refuse: impl Fn(PartitionId, &mut Vec<u8>)) {
-        for index in self.open.drain(..) {
+        for index in self.pending.drain(..) {
             let mut reply = Vec::new();
             refuse(batch.head(index as usize).partition, &mut reply);
-            self.late.insert(index, Late::Answered(reply));
+            self.results.insert(index, RedirectResult::Answered(reply));
         }
     }
 
-    /// The batch's replies without any from a node that does not lead; what its leaders left is left.
-    pub fn finish<M: Machine>(self, batch: &Batch, replies: &Replies) -> Replies {
-        let parts = (0..replies.len()).map(|index| match self.late.get(&(index as u32)) {
-            Some(Late::Answered(reply)) => Part::Answered(reply),
-            Some(Late::Left) => Part::Left,
-            None => replies.part(index),
+    /// Returns the batch's replies with the redirected results filled in. Operations that a leader
+    /// deferred stay deferred.
+    pub fn finish<M: StateMachine>(self, batch: &Batch, replies: &Replies) -> Replies {
+        let parts = (0..replies.len()).map(|index| match self.results.get(&(index as u32)) {
+            Some(RedirectResult::Answered(reply)) => OpResult::Answered(reply),
+            Some(RedirectResult::Deferred) => OpResult::Deferred,
+            None => replies.result(index),
         });
         Replies::gather(parts, |index, reply| refuse_long::<M>(batch.head(index), reply))
     }
 }
 
-/// The replies to operations of a node that was lost. Reads may be asked of others, unless a write of
-/// the same batch comes after them: it may have been executed. `unknown` answers the rest.
-pub fn lost<M: Machine>(batch: &Batch, unknown: impl Fn(Access, &mut Vec<u8>)) -> Replies {
+/// Returns the replies for a batch whose destination node was lost.
+///
+/// Reads after the last write are marked for redirection. An earlier read cannot be retried,
+/// because it could observe a later write that the node did execute. `unknown` writes the replies
+/// to those reads and to the writes.
+pub fn lost<M: StateMachine>(batch: &Batch, unknown: impl Fn(Access, &mut Vec<u8>)) -> Replies {
     let mut replies = Replies::default();
     let writes = |head: OpHead| M::access(head.code) == Access::Write;
     let after_writes = (0..batch.len()).rfind(|index| writes(batch.head(*index)));

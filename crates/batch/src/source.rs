@@ -1,6 +1,7 @@
-//! Where a script finds its keys: in the partitions of a Bucket, or among those that a transaction holds.
+//! The interface through which a Lua script reads keys, either from a Bucket's partitions or from
+//! the keys that a transaction has locked.
 //!
-//! A script only looks at a source. It works on copies, so a run can be given up at any moment.
+//! A script never modifies its source. It writes to copies, so a run can be abandoned at any point.
 
 use crate::Op;
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
@@ -9,58 +10,65 @@ use quorate_store::tables::KeyRef;
 use quorate_store::value::ValueType;
 use std::collections::BTreeMap;
 
-/// How a key differs from what its partition holds.
+/// The difference between a key's uncommitted state and its state in the partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyChange {
-    /// Whether the partition has the key.
+    /// Whether the key exists in the partition.
     pub was_there: bool,
-    /// What the key holds by now.
+    /// The type of the key's current value, or `None` if the key is now absent.
     pub holds: Option<ValueType>,
 }
 
-/// How a table differs from what its partitions hold.
+/// The difference between a table's uncommitted state and its state in the partitions.
 #[derive(Debug, Default)]
 pub struct TableChanges {
-    /// Whether it was emptied: then it has no keys but these.
+    /// Whether the table was flushed. If so, `keys` lists all of its keys.
     pub is_emptied: bool,
-    /// Keys that may differ.
+    /// The keys that may have changed.
     pub keys: BTreeMap<Vec<u8>, KeyChange>,
 }
 
-/// Keys that no other request changes while a script runs.
+/// A set of keys that no other request can change while a script runs.
 pub trait KeySource {
-    /// The stamp at which commands on the key run. None if the source lacks the key: the run ends.
+    /// Opens a key and returns the timestamp at which commands on it run. Returns `None` if the
+    /// source does not cover the key, which ends the run.
     fn open(&mut self, partition: PartitionId, key: KeyRef<'_>) -> Option<Millis>;
 
-    /// What an opened key holds. A large collection shares its blocks with the original.
-    fn image(&mut self, partition: PartitionId, key: KeyRef<'_>) -> Option<HeldValue>;
+    /// Returns a copy of an opened key's value. The copy of a large collection shares its blocks
+    /// with the original.
+    fn snapshot(&mut self, partition: PartitionId, key: KeyRef<'_>) -> Option<HeldValue>;
 
-    /// Runs an operation that reads one opened key where the key lies. False if it takes a copy.
+    /// Runs a read-only operation on one opened key in place. Returns `false` if the caller must
+    /// run it on a copy instead.
     fn read(&mut self, _: &Op<'_>, _: KeyRef<'_>, _reply: &mut Vec<u8>) -> bool {
         false
     }
 
-    /// Bytes that the tables may grow by, as far as that is known before the commit.
-    fn room(&self) -> usize {
+    /// Returns the number of bytes by which the tables may grow, as far as this is known before the
+    /// commit.
+    fn memory_budget(&self) -> usize {
         usize::MAX
     }
 
-    /// Whether the run goes on with keys that the source lacks, only to learn what else it needs.
-    fn is_guessing(&self) -> bool {
+    /// Returns whether the run is speculative: it continues past missing keys only to discover the
+    /// other keys that it needs.
+    fn is_speculative(&self) -> bool {
         false
     }
 
-    /// The stamp of a partition, if the source has all of it.
+    /// Returns a partition's timestamp if the source covers the whole partition.
     fn open_whole(&mut self, _: PartitionId) -> Option<Millis> {
         None
     }
 
-    /// The reply of such a partition to an operation that looks at a whole table, if it is known.
-    fn glance(&mut self, _: &Op<'_>) -> Option<&[u8]> {
+    /// Returns a fully covered partition's reply to an operation that reads a whole table, if the
+    /// reply is available.
+    fn read_table(&mut self, _: &Op<'_>) -> Option<&[u8]> {
         None
     }
 
-    /// What earlier commands of the same transaction have changed: a glance does not see that.
+    /// Returns the changes made to a table by earlier commands of the same transaction.
+    /// [`KeySource::read_table`] does not reflect them.
     fn changes(&self, _: TableIndex) -> TableChanges {
         TableChanges::default()
     }

@@ -1,48 +1,53 @@
-//! The startup barrier: no node serves before all are ready.
+//! The startup barrier: in a new cluster, no node serves until all nodes are ready.
 //!
-//! A node that is not formed yet says `Hello` to every other. Once it has met all of them it says
-//! so (`Ready`), and once all have said so the cluster is formed: everybody can reach everybody.
-//! Formation happens once. A node that meets a formed one is admitted at once, whoever else is
-//! missing: a running cluster is never held up by a barrier.
+//! A starting node sends `Hello` to every other node. Once it is connected to all of them, it sends
+//! `Ready`. When all nodes have sent `Ready`, they can all reach each other and the cluster is
+//! *formed*.
 //!
-//! A node notes on its disk that it is ready before it says so. So a node whose disk has that note
-//! takes part in the formation whenever it hears of it, also after a power cut in the middle: it has
-//! promised nothing before. A node without that note that meets a formed one has lost its disk.
+//! Formation happens only once. A node that connects to a formed node is admitted immediately, even
+//! if others are missing, so the barrier never blocks a running cluster.
+//!
+//! A node persists its readiness before it sends `Ready`. A node with that record counts as a
+//! founding member whenever it learns of the formation, even after a power failure during it,
+//! because it has acknowledged nothing yet. A node without the record that connects to a formed
+//! node must have lost its disk.
 
 use quorate_base::ids::{Incarnation, LastSeen, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The version of the messages between nodes. Nodes of different versions refuse each other.
-pub const PROTOCOL_VERSION: u32 = 13;
+/// The version of the protocol between nodes. Nodes with different versions reject each other.
+pub const PROTOCOL_VERSION: u32 = 14;
 
-/// How a node introduces itself.
+/// The handshake message with which a node identifies itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// [`PROTOCOL_VERSION`].
+    /// The sender's [`PROTOCOL_VERSION`].
     pub version: u32,
     /// The cluster's name.
     pub cluster: String,
-    /// Who it is.
+    /// The sender's id.
     pub node: NodeId,
-    /// Its life.
-    pub life: Incarnation,
-    /// Digest of what all nodes must agree on: ids, hosts, ports, partitions, tables.
+    /// The sender's incarnation.
+    pub incarnation: Incarnation,
+    /// A digest of the settings that must be equal on all nodes: ids, hosts, ports, partitions and
+    /// tables.
     pub digest: u64,
-    /// Whether it is formed.
+    /// Whether the sender is part of a formed cluster.
     pub formed: bool,
-    /// The partitions whose replica there cannot verify what it acknowledged: it is suspect, or
-    /// it still learns. Where the node is not formed, none of them can.
+    /// The partitions whose replica on the sender is unverified: it may have lost acknowledged
+    /// writes, or is still a learner. If the sender is not formed, all its replicas are unverified.
     ///
-    /// Nodes of an earlier version do not say it, and are to be refused for that version.
+    /// Older versions omit this field. The default lets their message be decoded, so that they are
+    /// rejected for their version.
     #[serde(default)]
-    pub unsound: Vec<PartitionId>,
-    /// What it has seen of the node that it introduces itself to. A node that has lost its data
-    /// directory learns from it what it may not be again.
+    pub unverified: Vec<PartitionId>,
+    /// The receiver's latest incarnation and replica generation, as seen by the sender. A node that
+    /// has lost its data directory learns from this which numbers it must not reuse.
     #[serde(default)]
     pub seen: LastSeen,
-    /// Names the dial that it introduces, so that the node can be asked about it at the address
-    /// that the cluster's file names ([`crate::link`]); 0 in an answer to a dial.
+    /// A random id of this dial, with which the receiver verifies the sender at its configured
+    /// address ([`crate::link`]). It is 0 in the response to a dial.
     #[serde(default)]
     pub nonce: u64,
     /// The field names and values behind `digest`, to explain a mismatch in the receiver's log.
@@ -52,22 +57,25 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// What two introductions of the same life say together: either may be the older one. In a life
-    /// a node is formed once, and what cannot verify becomes less from then on.
+    /// Merges two handshakes from the same incarnation into the newer state. Either may be the
+    /// older one. Within an incarnation, a node stays formed once it is formed, and its set of
+    /// unverified replicas then only shrinks.
     pub fn latest(&self, other: &Hello) -> Hello {
         let mut latest = if self.formed { self.clone() } else { other.clone() };
         if self.formed == other.formed {
-            latest.unsound.retain(|id| other.unsound.contains(id) && self.unsound.contains(id));
+            latest
+                .unverified
+                .retain(|id| other.unverified.contains(id) && self.unverified.contains(id));
         }
         latest
     }
 
-    /// Judges another node's introduction, as the node that this one is of.
+    /// Checks that another node's handshake is compatible with this node's own.
     ///
     /// # Errors
-    /// Why the two cannot be nodes of one cluster, in words for this node's log. They are for no
-    /// stranger's ears.
-    pub fn judge(&self, other: &Hello) -> Result<(), String> {
+    /// Returns the reason why the two nodes cannot be in one cluster. It is for the local log, and
+    /// must not be sent to an unauthenticated peer.
+    pub fn check_compatible(&self, other: &Hello) -> Result<(), String> {
         if other.version != self.version {
             return Err(format!(
                 "node {} speaks protocol version {}, node {} speaks version {}",
@@ -118,91 +126,93 @@ fn printable(text: &str) -> String {
     text.chars().take(CHARS_MAX).flat_map(char::escape_debug).collect()
 }
 
-/// Whether a node may serve.
+/// Whether a node may serve requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Standing {
-    /// Not yet: these are missing.
+pub enum Readiness {
+    /// The node is still waiting for these nodes.
     Waiting(Vec<NodeId>),
-    /// It may.
+    /// The cluster is formed, and the node may serve.
     Formed,
 }
 
-/// What the barrier wants done.
+/// An action that the barrier's caller must perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BarrierEffect {
-    /// Note that this node is ready, then tell every other node that it has met all.
+    /// Persist that this node is ready, then send `Ready` to every other node.
     SayReady,
-    /// Serve: all were ready, this node as it is now among them.
+    /// Start serving as a founding member: all nodes were ready, including this one with its
+    /// current data directory.
     Form,
-    /// Serve, in a cluster that was formed without this node as it is now.
+    /// Start serving in a cluster that was formed without this node's current data directory.
     Join,
 }
 
-/// The barrier of one node.
+/// One node's state in the startup barrier.
 #[derive(Debug)]
 pub struct Barrier {
     own: Hello,
     others: BTreeSet<NodeId>,
     met: BTreeMap<NodeId, Incarnation>,
     ready: BTreeMap<NodeId, Incarnation>,
-    /// Since all were met last.
-    said: bool,
-    /// Ever, in an earlier life too.
+    /// Whether `Ready` has been sent since this node last became connected to all others.
+    sent_ready: bool,
+    /// Whether this node has ever been ready, including in an earlier incarnation.
     was_ready: bool,
 }
 
 impl Barrier {
-    /// The barrier of the node that introduces itself by `own`, before it met any of `others`.
-    /// `was_ready`: whether its disk says that it was ready in an earlier life.
+    /// Creates the barrier of the node whose handshake is `own`, with none of `others` connected
+    /// yet. `was_ready` is whether the disk records that an earlier incarnation was ready.
     pub fn new(own: Hello, others: impl IntoIterator<Item = NodeId>, was_ready: bool) -> Barrier {
         let others = others.into_iter().filter(|node| *node != own.node).collect();
         let (met, ready) = (BTreeMap::new(), BTreeMap::new());
-        Barrier { own, others, met, ready, said: false, was_ready }
+        Barrier { own, others, met, ready, sent_ready: false, was_ready }
     }
 
-    /// How this node introduces itself now.
+    /// Returns this node's current handshake.
     pub fn hello(&self) -> &Hello {
         &self.own
     }
 
-    /// Whether all others are linked.
-    pub fn has_met_all(&self) -> bool {
+    /// Returns whether all other nodes are connected.
+    pub fn is_connected_to_all(&self) -> bool {
         self.met.len() == self.others.len()
     }
 
-    /// The node goes on in a later life, before it was formed.
-    pub fn relive(&mut self, life: Incarnation) {
-        self.own.life = life;
+    /// Sets a newer incarnation for this node. Must be called before the node is formed.
+    pub fn bump_incarnation(&mut self, life: Incarnation) {
+        self.own.incarnation = life;
     }
 
-    /// Starts: a cluster of one node is formed at once.
+    /// Starts the barrier. A single-node cluster is formed immediately.
     pub fn start(&mut self, effects: &mut Vec<BarrierEffect>) {
         self.advance(effects);
     }
 
-    /// Whether the node may serve.
-    pub fn standing(&self) -> Standing {
+    /// Returns whether the node may serve, or else the nodes that it waits for.
+    pub fn readiness(&self) -> Readiness {
         if self.own.formed {
-            return Standing::Formed;
+            return Readiness::Formed;
         }
         let without = |known: &BTreeMap<NodeId, Incarnation>| -> Vec<NodeId> {
             self.others.iter().filter(|node| !known.contains_key(node)).copied().collect()
         };
         let unmet = without(&self.met);
-        // No node is ready before all are met, so it is the missing ones that are waited for.
-        Standing::Waiting(if unmet.is_empty() { without(&self.ready) } else { unmet })
+        // No node can be ready until all are connected, so report the unconnected nodes first.
+        Readiness::Waiting(if unmet.is_empty() { without(&self.ready) } else { unmet })
     }
 
-    /// Whether all are met, and are told so.
-    pub fn says_ready(&self) -> bool {
-        self.said
+    /// Returns whether this node is connected to all others and has sent `Ready`.
+    pub fn has_sent_ready(&self) -> bool {
+        self.sent_ready
     }
 
-    /// A node introduced itself, [`Hello::judge`] accepted it, and both can reach each other.
+    /// Records that the link to a node is up, and that [`Hello::check_compatible`] accepted its handshake.
     pub fn met(&mut self, hello: &Hello, effects: &mut Vec<BarrierEffect>) {
-        self.met.insert(hello.node, hello.life);
-        // What an earlier life of it said is worth nothing; what this one said may come first.
-        self.ready.retain(|node, life| *node != hello.node || *life == hello.life);
+        self.met.insert(hello.node, hello.incarnation);
+        // Discard a `Ready` from an earlier incarnation. A `Ready` from this incarnation may arrive
+        // before the link is reported.
+        self.ready.retain(|node, life| *node != hello.node || *life == hello.incarnation);
         if hello.formed && !self.own.formed {
             self.own.formed = true;
             effects.push(if self.was_ready { BarrierEffect::Form } else { BarrierEffect::Join });
@@ -210,27 +220,27 @@ impl Barrier {
         self.advance(effects);
     }
 
-    /// A node said, in this life of it, that it has met all.
+    /// Records a `Ready` from this incarnation of a node.
     pub fn ready(&mut self, node: NodeId, life: Incarnation, effects: &mut Vec<BarrierEffect>) {
         self.ready.insert(node, life);
         self.advance(effects);
     }
 
-    /// A node cannot be reached any more.
-    pub fn lost(&mut self, node: NodeId) {
+    /// Records that a node is no longer reachable.
+    pub fn on_disconnected(&mut self, node: NodeId) {
         self.met.remove(&node);
         self.ready.remove(&node);
         if !self.own.formed {
-            self.said = false;
+            self.sent_ready = false;
         }
     }
 
     fn advance(&mut self, effects: &mut Vec<BarrierEffect>) {
-        if self.own.formed || !self.has_met_all() {
+        if self.own.formed || !self.is_connected_to_all() {
             return;
         }
-        if !self.said {
-            self.said = true;
+        if !self.sent_ready {
+            self.sent_ready = true;
             self.was_ready = true;
             effects.push(BarrierEffect::SayReady);
         }
@@ -252,20 +262,20 @@ mod tests {
             version: PROTOCOL_VERSION,
             cluster: "quorate".into(),
             node: NodeId(node),
-            life: Incarnation(life),
+            incarnation: Incarnation(life),
             digest: 0xabc,
             formed,
-            unsound: Vec::new(),
+            unverified: Vec::new(),
             seen: LastSeen::default(),
             nonce: 0,
             settings: vec![("partitions".into(), "12".into())],
         }
     }
 
-    /// Scripts of what one node's barrier hears, and what it does.
-    struct Script(Option<Barrier>);
+    /// Runs golden tests against one node's barrier.
+    struct BarrierRunner(Option<Barrier>);
 
-    impl goldenscript::Runner for Script {
+    impl goldenscript::Runner for BarrierRunner {
         type Command = goldenscript::Command;
 
         fn run(
@@ -275,7 +285,7 @@ mod tests {
         ) -> Result<String, Box<dyn std::error::Error>> {
             let mut args = Args::new(command);
             let mut effects = Vec::new();
-            let mut told = String::new();
+            let mut output = String::new();
             match command.name.as_str() {
                 "node" => {
                     let own: u16 = args.next()?;
@@ -299,7 +309,7 @@ mod tests {
                 }
                 "lose" => {
                     let node: u16 = args.next()?;
-                    self.barrier()?.lost(NodeId(node));
+                    self.barrier()?.on_disconnected(NodeId(node));
                 }
                 "judge" => {
                     let mut other = hello(args.key("node", 2)?, 1, false);
@@ -307,23 +317,23 @@ mod tests {
                     other.cluster = args.key("cluster", other.cluster)?;
                     other.digest = args.key("digest", other.digest)?;
                     other.settings[0].1 = args.key("partitions", "12".to_owned())?;
-                    match self.barrier()?.hello().judge(&other) {
-                        Ok(()) => writeln!(told, "accepted")?,
-                        Err(why) => writeln!(told, "refused: {why}")?,
+                    match self.barrier()?.hello().check_compatible(&other) {
+                        Ok(()) => writeln!(output, "accepted")?,
+                        Err(why) => writeln!(output, "refused: {why}")?,
                     }
                 }
                 name => return Err(format!("no command {name}").into()),
             }
             args.end()?;
             for effect in effects {
-                writeln!(told, "{effect:?}")?;
+                writeln!(output, "{effect:?}")?;
             }
-            writeln!(told, "{:?}", self.barrier()?.standing())?;
-            Ok(told)
+            writeln!(output, "{:?}", self.barrier()?.readiness())?;
+            Ok(output)
         }
     }
 
-    impl Script {
+    impl BarrierRunner {
         fn barrier(&mut self) -> Result<&mut Barrier, String> {
             self.0.as_mut().ok_or_else(|| "no node yet".to_owned())
         }
@@ -332,8 +342,8 @@ mod tests {
     #[test]
     fn scripts() {
         for name in ["formation", "restart", "strangers"] {
-            let path = format!("tests/scripts/barrier/{name}");
-            goldenscript::run(&mut Script(None), path).unwrap();
+            let path = format!("tests/golden/barrier/{name}");
+            goldenscript::run(&mut BarrierRunner(None), path).unwrap();
         }
     }
 }

@@ -1,11 +1,52 @@
-//! The nodes of a cluster: which slots are whose, who is there, and who is to be believed.
+//! Cluster membership: where keys are stored, which nodes are reachable, and which replicas can be
+//! trusted.
 //!
-//! [`slots`] tell which partition a key belongs to, [`topology`] which nodes hold a partition and which
-//! leads it. [`barrier`] decides when all nodes are there and the
-//! cluster is formed, [`link`] whether another node can be reached and until when what it asks is
-//! served, [`suspects`] what becomes of replicas that may have lost what they acknowledged.
-//! [`challenge`] keeps out a node that does not know the cluster's secret. [`watchdog`] distinguishes a
-//! busy node from a hung one.
+//! Any node accepts any command, so every node must find the leader for a key and notice when that
+//! leader fails. This crate makes these decisions without performing I/O. The actors pass in
+//! messages and the time, and execute the returned effects.
+//!
+//! # Routing
+//!
+//! ```text
+//!  key ── CRC16 ──▶ slot ── SlotMap ──▶ partition ── Topology ──▶ leader ── Link ──▶ node
+//! ```
+//!
+//! For example, the key `foo` hashes to slot 12182 of 16384. With 12 partitions, that slot belongs
+//! to partition 8. If the placement lists nodes 3, 1 and 2 for partition 8, requests go to node 3
+//! until another leader is announced with a later term.
+//!
+//! # Failure detection
+//!
+//! ```text
+//!  down ── handshake ──▶ up ── no pong for an election timeout ──▶ suspected
+//!   ▲                     ▲───────────────── pong ────────────────────┤
+//!   └──────────────── silent for 2.8 s, or closed ────────────────────┘
+//! ```
+//!
+//! A node cannot distinguish a dead peer from a slow one. The link therefore guarantees that a
+//! request which its sender has abandoned is never executed later, however long it was delayed.
+//!
+//! # Terms
+//!
+//! - An **incarnation** is one run of a node's process. Each restart has a greater incarnation
+//!   number.
+//! - A cluster is **formed** once all nodes have connected to each other for the first time.
+//! - A **suspected** node is connected but does not respond. A **busy** node is running a long
+//!   command, and its peers keep waiting.
+//! - An **unverified** replica may have lost writes that it acknowledged, for example in a power
+//!   failure.
+//!
+//! # Modules
+//!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | [`slots`] | Maps keys to slots, and slots to partitions. |
+//! | [`topology`] | Tracks the replicas and the leader of each partition. |
+//! | [`challenge`] | Authenticates peers with the cluster's shared secret. |
+//! | [`link`] | Manages the connections to one peer: handshake, failure detection and the serving lease. |
+//! | [`barrier`] | Delays the first start until all nodes are ready. |
+//! | [`unverified`] | Decides whether an unverified replica is replaced or trusted. |
+//! | [`watchdog`] | Distinguishes a busy node from a hung one. |
 
 #![forbid(unsafe_code)]
 
@@ -13,6 +54,6 @@ pub mod barrier;
 pub mod challenge;
 pub mod link;
 pub mod slots;
-pub mod suspects;
 pub mod topology;
+pub mod unverified;
 pub mod watchdog;

@@ -41,7 +41,7 @@
 //! connection or a newer life is.
 //!
 //! A node that works on one long command answers no ping. Its [watchdog](crate::watchdog) sends
-//! [`Word::Busy`] on the control connection instead, and this node waits, as clients of Redis do.
+//! [`LinkMessage::Busy`] on the control connection instead, and this node waits, as clients of Redis do.
 //! Between two commands it both pings and answers pings. If it only pings, it is not receiving, and its
 //! busy reports stop counting.
 //!
@@ -60,54 +60,55 @@
 //! ([`Link::next_request`]), and every ping names the last id that its sender may have abandoned. The
 //! receiver never executes a request up to that id ([`Link::is_revoked`]), however late it arrives.
 
-mod complaints;
+mod log_limiter;
 
 use crate::barrier::Hello;
 use quorate_base::ids::{Incarnation, LastSeen, NodeId, Now};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
-pub use complaints::Complaints;
+pub use log_limiter::LogRateLimiter;
 
-/// How often [`Link::tick`] is to be called, in ms.
+/// The interval at which [`Link::tick`] must be called, in ms.
 pub const TICK_MS: u64 = 25;
 
-/// After so long a time between two ticks this process was stopped meanwhile, in ms.
+/// The gap between two ticks from which this process is assumed to have been paused, in ms.
 pub(crate) const STOPPED_MS: u64 = 8 * TICK_MS;
 
 /// A link is closed if one of its connections delivers no packet for this long, in ms. The node is then
 /// redialled within 3 s of the stall.
 pub(crate) const SILENCE_MS: u64 = 2_800;
 
-/// The longest time without a pong until a node is suspected, in ms, whatever the election timeout.
+/// The upper limit on the time without a pong before a node is suspected, in ms. It applies
+/// regardless of the election timeout.
 pub(crate) const SUSPECT_MS_MAX: u64 = 2_000;
 
-/// Pings in the time after which a node is suspected.
+/// The number of pings per suspicion timeout.
 const PINGS: u64 = 4;
 
-/// The pause after the first attempt to dial that failed, in ms.
+/// The backoff after the first failed dial, in ms.
 pub(crate) const BACKOFF_MS_MIN: u64 = 20;
 
-/// The longest pause between two attempts to dial, in ms.
+/// The maximum backoff between two dials, in ms.
 pub(crate) const BACKOFF_MS_MAX: u64 = 1_000;
 
-/// How long an attempt to dial waits for the introduction of the other node, in ms.
+/// How long a dial waits for the peer's handshake, in ms.
 pub(crate) const DIAL_MS_MAX: u64 = 2_000;
 
-/// Introductions that wait for their proof at most; the oldest gives way.
-pub(crate) const HELD_MAX: usize = 4;
+/// The maximum number of incoming streams that await verification. The oldest is closed first.
+pub(crate) const PENDING_MAX: usize = 4;
 
-/// How long an introduction waits for its proof, and a stream for the other one that makes it a link,
-/// in ms.
-pub(crate) const HELD_MS: u64 = 4_000;
+/// How long an incoming stream waits for verification, and a single stream for the link's second
+/// stream, in ms.
+pub(crate) const PENDING_TIMEOUT_MS: u64 = 4_000;
 
-/// Pongs remembered until the other node says which of them came.
+/// The maximum number of sent pongs that are retained until the peer acknowledges them.
 const PONGS_MAX: usize = 64;
 
 /// A warning is logged when the other node has been busy for this long, in ms.
 const BUSY_LOGGED_MS: u64 = 5_000;
 
-/// Names a stream of this node.
+/// The node-local id of a stream.
 pub type StreamId = u64;
 
 /// The clocks of a node when it reported that it was busy. Only that node interprets them.
@@ -127,134 +128,138 @@ impl BusyStamp {
     }
 }
 
-/// What two nodes say about their link.
+/// A message that manages the link itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Word {
-    /// The nonce of your dial, as it came: it proves who says so. Is it yours?
+pub enum LinkMessage {
+    /// Echoes the nonce of an incoming dial. If the nonce is the receiver's own, that verifies the
+    /// sender.
     Claim(u64),
-    /// The answer to [`Word::Claim`].
+    /// The response to [`LinkMessage::Claim`]: the nonce, and whether it belongs to the responding node.
     Yours(u64, bool),
-    /// Are you there? `seen` is the number of the last pong that came, 0 before the first.
+    /// A liveness probe.
     Ping {
-        /// Counts the pings.
+        /// The sequence number of the ping.
         number: u64,
-        /// The last pong that came.
+        /// The number of the last pong that the sender received, or 0.
         seen: u64,
         /// The id of the last request that the sender may have abandoned, or 0.
         abandoned: u64,
         /// The stamp of the last busy report that restarted the sender's timeout.
         busy: Option<BusyStamp>,
     },
-    /// The answer to the ping of this number.
+    /// The response to the ping with this number.
     Pong(u64),
-    /// Long work keeps me from answering. Said again and again as long as it does.
+    /// The sender cannot respond because it is running a long command. Repeated until the command
+    /// finishes.
     Busy(BusyStamp),
     /// Traffic for the data connection, sent with each ping.
     Keepalive,
 }
 
-/// What a link wants done.
+/// An action that the link's caller must perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinkEffect {
-    /// Dial the node's configured address: [`Link::dial`] says how to introduce this node.
+    /// Dial the peer's configured address. [`Link::dial`] returns the handshake to send.
     Dial,
-    /// The next attempt to dial is due after so many ms: [`Link::tick`] is to be called then, in
-    /// addition to its regular calls.
+    /// Call [`Link::tick`] after this many ms, in addition to the regular ticks. The next dial is
+    /// due then.
     Retry(u64),
-    /// The attempt to dial that is under way has lasted too long: end it.
-    HangUp,
-    /// Say this on a stream.
-    Say(StreamId, Word),
+    /// Cancel the current dial, which has timed out.
+    CancelDial,
+    /// Send a message on a stream.
+    Send(StreamId, LinkMessage),
     /// Close a stream.
     Close(StreamId),
-    /// The link stands: both streams carry packets from now on.
+    /// The link is up: both streams may carry packets from now on.
     Up(Hello),
-    /// The node does not answer: take other ways.
+    /// The peer does not respond: route requests elsewhere.
     Suspect,
-    /// It answers again.
+    /// The suspected peer is responding again.
     Trust,
-    /// It is busy, and to be waited for.
+    /// The peer is busy: keep waiting for it.
     Busy,
-    /// The node may have abandoned the requests that are waiting here. None of them may be executed.
+    /// The peer may have abandoned the requests that are waiting here. None of them may be
+    /// executed.
     Revoke,
-    /// The link is lost, for this reason; its streams are closed.
+    /// The link is lost for the given reason, and its streams are closed.
     Down(String),
-    /// What the node was asked over links that are lost, and did not answer, will not be executed
-    /// any more.
+    /// Unanswered requests that were sent over lost links can no longer be executed by the peer.
     Final,
-    /// A life of the node is known to have ended.
+    /// An incarnation of the peer is known to have exited.
     Ended {
-        /// Which life.
-        life: Incarnation,
-        /// Whether its process closed the streams itself before: see
+        /// The incarnation that exited.
+        incarnation: Incarnation,
+        /// Whether the process also closed its streams itself, which proves that it is dead. See
         /// `leader_is_dead`.
         dead: bool,
     },
-    /// Note this of the other node, before anything is made of it.
+    /// Persist the peer's latest known incarnation and generation. Emitted before any effect that
+    /// depends on them.
     Seen(LastSeen),
-    /// The other node has seen a life of this one that its data directory does not know.
-    Outlived(LastSeen),
-    /// Log this: an operator should know.
-    Complain(String),
+    /// The peer has seen an incarnation of this node that the data directory does not know, so the
+    /// directory is stale.
+    StaleIncarnation(LastSeen),
+    /// Log this message for the operator.
+    Warn(String),
 }
 
-/// What becomes of who has dialled.
+/// The response to an incoming handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Greeting {
-    /// It is answered by this introduction, and kept until its own is proven.
-    Keep(Hello),
-    /// It is answered by this introduction, which says that it has been started again since, and
-    /// let go.
-    Tell(Hello),
-    /// It is let go.
-    LetGo,
-    /// It is refused.
-    Refuse,
+pub enum HandshakeResult {
+    /// Respond with this handshake, and keep the stream open until it is verified.
+    Accept(Hello),
+    /// The dialler's incarnation is stale. Respond with this handshake, which reports the newer
+    /// one, and close the stream.
+    Stale(Hello),
+    /// Close the stream without a response.
+    Close,
+    /// Reject the handshake as incompatible.
+    Reject,
 }
 
-/// Why dialling failed.
+/// The reason why a dial failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DialFailure {
-    /// Nothing listens where the node listens: its process is gone.
-    NobodyListens,
-    /// It cannot be reached.
+    /// The connection was refused, so the peer's process is not running.
+    ConnectionRefused,
+    /// The peer's address is unreachable.
     Unreachable(String),
-    /// The node refuses this one. It does not say why.
+    /// The peer rejected this node's handshake, without giving a reason.
     Refused,
-    /// What answers at this address is no node.
+    /// The process at this address does not speak the protocol. Holds the address and the error.
     Garbled(String, String),
 }
 
-/// How far this node has got with dialling the other one.
+/// The state of this node's outgoing dial.
 #[derive(Clone, Copy, Debug)]
 enum Dialling {
-    /// It has not begun, or its stream is there.
+    /// Dialling has not started, or the stream is established.
     Idle,
-    /// The next attempt is due at this moment.
+    /// The next attempt is due at this time, in ms.
     Due(u64),
-    /// An attempt is under way, since this moment in ms that this process has run.
+    /// An attempt is in progress. `since_ms` is its start, in run time.
     UnderWay { nonce: u64, since_ms: u64 },
 }
 
 #[derive(Debug)]
-struct Dialled {
+struct DialledStream {
     stream: StreamId,
     nonce: u64,
     hello: Hello,
-    /// Since when it is there, in ms that this process has run.
+    /// When the stream was established, in ms of run time.
     since_ms: u64,
 }
 
 #[derive(Debug)]
-struct Introduction {
+struct AcceptedStream {
     stream: StreamId,
     hello: Hello,
-    /// Who is at its other end, for complaints.
+    /// The remote address, for log messages.
     from: String,
-    /// Since when it is there, in ms that this process has run.
+    /// When the handshake arrived, in ms of run time.
     since_ms: u64,
-    /// When its nonce was first named to the other node, which takes no link with it for standing
-    /// earlier than that.
+    /// When this stream's nonce was first echoed to the peer. The peer cannot consider the link up
+    /// any earlier, so the first serving lease starts here.
     claimed_ms: Option<u64>,
 }
 
@@ -262,36 +267,36 @@ struct Introduction {
 #[derive(Debug)]
 pub struct Link {
     own: Hello,
-    /// The last life of this node before this one, if its data directory must know all of them.
-    last_life: Option<Incarnation>,
+    /// This node's previous incarnation, if its data directory is known to record all incarnations.
+    previous_incarnation: Option<Incarnation>,
     other: NodeId,
     suspect_ms: u64,
     dialling: Dialling,
-    dialled: Option<Dialled>,
-    /// The introduction that was proven.
-    guest: Option<Introduction>,
-    /// Those that were not, oldest first.
-    held: VecDeque<Introduction>,
+    dialled: Option<DialledStream>,
+    /// The verified incoming stream.
+    accepted: Option<AcceptedStream>,
+    /// The incoming streams that await verification, oldest first.
+    pending: VecDeque<AcceptedStream>,
     up: bool,
     suspected: bool,
-    /// The life that was linked last, and whether its end was told.
-    life: Option<(Incarnation, bool)>,
-    /// The other side closed the last link in order, and has not dialled since.
-    closed_there: bool,
-    /// The pause after the next failure to dial, in ms.
+    /// The peer's most recently linked incarnation, and whether its exit has been reported.
+    incarnation: Option<(Incarnation, bool)>,
+    /// Whether the peer closed the last link cleanly and has not dialled since.
+    closed_by_peer: bool,
+    /// The backoff after the next failed dial, in ms.
     backoff_ms: u64,
-    complaints: Complaints,
-    /// The last tick.
+    log_limiter: LogRateLimiter,
+    /// The time of the last tick.
     ticked_ms: Option<u64>,
-    /// How long this process has run at the last tick, in ms: see [`Link::ran`].
+    /// The run time at the last tick, in ms. See [`Link::run_time_ms`].
     ran_ms: u64,
-    /// When the control connection last delivered a packet, in ms that this process has run.
-    control_heard_ms: u64,
+    /// When the control connection last delivered a packet, in ms of run time.
+    control_received_ms: u64,
     /// When the data connection last delivered a packet, on the same clock.
-    data_heard_ms: u64,
-    /// The number of pings received since then.
+    data_received_ms: u64,
+    /// The number of pings received since the data connection last delivered a packet.
     pings_without_data: u64,
-    /// When a pong came last, in ms that this process has run.
+    /// When the last pong arrived, in ms of run time.
     ponged_ms: u64,
     /// The number of pings received since the last pong, while a ping of this node was unanswered.
     pings_without_pong: u64,
@@ -300,17 +305,19 @@ pub struct Link {
     /// The time of the first busy report since the last pong, in ms that this process has run.
     busy_since_ms: Option<u64>,
     /// The value of `ponged_ms` for the last lost link, until the requests on lost links are final.
-    adrift_since_ms: Option<u64>,
-    /// The other node was given a fresh interval since the last pong, for this process was stopped.
-    spared: bool,
+    lost_link_pong_ms: Option<u64>,
+    /// Whether the peer's timeouts have been restarted since the last pong because this process was
+    /// paused.
+    timeouts_restarted: bool,
     pings: u64,
     pinged_ms: u64,
-    /// The last pong that came.
+    /// The number of the last pong received.
     seen: u64,
-    /// Pongs said and when, until it is known that one of them, or a later one, came.
+    /// The numbers and send times of the pongs that the peer has not acknowledged yet.
     pongs: VecDeque<(u64, u64)>,
-    /// The latest moment at or after which the other node is known to have heard of this one.
-    heard_there_ms: Option<u64>,
+    /// The start of the serving lease: the send time of the latest message that the peer is known
+    /// to have received.
+    lease_start_ms: Option<u64>,
     /// The id of this node's last request.
     requests: u64,
     /// The id of the last request that this node may have abandoned.
@@ -320,106 +327,115 @@ pub struct Link {
 }
 
 impl Link {
-    /// No link yet to node `other`, which is suspected after `suspect_ms` without a pong.
+    /// Creates a link to node `other`, initially down. The peer is suspected after `suspect_ms`
+    /// without a pong.
     pub fn new(own: Hello, other: NodeId, suspect_ms: u64) -> Link {
         Link {
             own,
-            last_life: None,
+            previous_incarnation: None,
             other,
             suspect_ms: suspect_ms.clamp(PINGS * TICK_MS, SUSPECT_MS_MAX),
             dialling: Dialling::Idle,
             dialled: None,
-            guest: None,
-            held: VecDeque::new(),
+            accepted: None,
+            pending: VecDeque::new(),
             up: false,
             suspected: false,
-            life: None,
-            closed_there: false,
+            incarnation: None,
+            closed_by_peer: false,
             backoff_ms: BACKOFF_MS_MIN,
-            complaints: Complaints::default(),
+            log_limiter: LogRateLimiter::default(),
             ticked_ms: None,
             ran_ms: 0,
-            control_heard_ms: 0,
-            data_heard_ms: 0,
+            control_received_ms: 0,
+            data_received_ms: 0,
             pings_without_data: 0,
             ponged_ms: 0,
             pings_without_pong: 0,
             busy_seen: None,
             busy_since_ms: None,
-            adrift_since_ms: None,
-            spared: false,
+            lost_link_pong_ms: None,
+            timeouts_restarted: false,
             pings: 0,
             pinged_ms: 0,
             seen: 0,
             pongs: VecDeque::new(),
-            heard_there_ms: None,
+            lease_start_ms: None,
             requests: 0,
             abandoned: 0,
             revoked: 0,
         }
     }
 
-    /// A node whose data directory knows all of its lives, `last_life` the one before this.
+    /// Sets this node's previous incarnation, for a node whose data directory records all its
+    /// incarnations.
     #[must_use]
-    pub fn remembering(self, last_life: Option<Incarnation>) -> Link {
-        Link { last_life, ..self }
+    pub fn with_previous_incarnation(self, previous_incarnation: Option<Incarnation>) -> Link {
+        Link { previous_incarnation, ..self }
     }
 
-    /// Remembers what was seen of the other node.
-    pub fn see(&mut self, seen: LastSeen, effects: &mut Vec<LinkEffect>) {
-        let seen = self.own.seen.and(seen);
+    /// Records the peer's latest known incarnation and generation, and emits [`LinkEffect::Seen`]
+    /// if they changed.
+    pub fn record_seen(&mut self, seen: LastSeen, effects: &mut Vec<LinkEffect>) {
+        let seen = self.own.seen.merge(seen);
         if std::mem::replace(&mut self.own.seen, seen) != seen {
             effects.push(LinkEffect::Seen(seen));
         }
     }
 
-    /// Whether the other node has seen a life of this one that its data directory does not know.
-    fn is_outlived(&self, hello: &Hello) -> bool {
-        let (seen, own) = (hello.seen.life, self.own.life);
-        seen > own || seen < own && self.last_life.is_some_and(|last| seen > last)
+    /// Returns whether the peer has seen an incarnation of this node that the data directory does
+    /// not know.
+    fn is_own_incarnation_stale(&self, hello: &Hello) -> bool {
+        let (seen, own) = (hello.seen.incarnation, self.own.incarnation);
+        seen > own || seen < own && self.previous_incarnation.is_some_and(|last| seen > last)
     }
 
-    /// This node goes on in a later life: what was linked with the one before is linked anew.
-    pub fn relive(&mut self, life: Incarnation, now_ms: u64, effects: &mut Vec<LinkEffect>) {
-        self.own.life = life;
+    /// Sets a newer incarnation for this node, and reconnects with it.
+    pub fn bump_incarnation(
+        &mut self,
+        incarnation: Incarnation,
+        now_ms: u64,
+        effects: &mut Vec<LinkEffect>,
+    ) {
+        self.own.incarnation = incarnation;
         self.go_down("this node goes on in a later life", now_ms, effects);
     }
 
-    /// How this node introduces itself.
+    /// Returns this node's handshake for modification.
     pub fn own_mut(&mut self) -> &mut Hello {
         &mut self.own
     }
 
-    /// Whether the link stands.
+    /// Returns whether the link is up.
     #[inline]
     pub fn is_up(&self) -> bool {
         self.up
     }
 
-    /// Whether the link stands and the node does not answer.
+    /// Returns whether the link is up but the peer does not respond.
     #[inline]
     pub fn is_suspected(&self) -> bool {
         self.suspected
     }
 
-    /// Whether this stream is part of the link, or may become so.
+    /// Returns whether this stream belongs to the link or awaits verification.
     #[inline]
     pub fn has(&self, stream: StreamId) -> bool {
         let dialled = self.dialled.as_ref().map(|one| one.stream);
-        let accepted = self.guest.iter().chain(&self.held).map(|one| one.stream);
+        let accepted = self.accepted.iter().chain(&self.pending).map(|one| one.stream);
         dialled.into_iter().chain(accepted).any(|one| one == stream)
     }
 
-    /// The stream that this node dialled.
+    /// Returns the stream that this node dialled.
     #[inline]
     pub fn dialled_stream(&self) -> Option<StreamId> {
         self.dialled.as_ref().map(|one| one.stream)
     }
 
-    /// The stream that the other node dialled.
+    /// Returns the verified stream that the peer dialled.
     #[inline]
     pub fn accepted_stream(&self) -> Option<StreamId> {
-        self.guest.as_ref().map(|one| one.stream)
+        self.accepted.as_ref().map(|one| one.stream)
     }
 
     /// Returns whether this node dials the data connection. If not, it dials the control connection.
@@ -453,44 +469,44 @@ impl Link {
         request <= self.revoked
     }
 
-    /// The life of the node at the other end, while the link stands.
-    pub fn life(&self) -> Option<Incarnation> {
-        self.guest.as_ref().filter(|_| self.up).map(|guest| guest.hello.life)
+    /// Returns the peer's incarnation, or `None` if the link is down.
+    pub fn incarnation(&self) -> Option<Incarnation> {
+        self.accepted.as_ref().filter(|_| self.up).map(|guest| guest.hello.incarnation)
     }
 
     /// Returns the end of the serving lease, in ms. The lease does not cover revoked requests.
     #[inline]
     pub fn serves_until(&self) -> u64 {
-        // An eighth for clocks that run at different rates.
+        // Subtract an eighth to allow for clock drift.
         let lease_ms = self.suspect_ms - self.suspect_ms / 8;
-        self.heard_there_ms.map_or(0, |heard| heard.saturating_add(lease_ms))
+        self.lease_start_ms.map_or(0, |heard| heard.saturating_add(lease_ms))
     }
 
-    /// Extends the serving lease after a ping has confirmed a busy report from `sent_ms`. The report
-    /// has restarted the other node's timeout, as a pong does. Call this after [`Link::hear`] of that
-    /// ping, which revokes the requests that the lease must not cover.
+    /// Extends the serving lease after a ping has confirmed a busy report from `sent_ms`. The
+    /// report has restarted the other node's timeout, as a pong does. Call this after
+    /// [`Link::on_message`] of that ping, which revokes the requests that the lease must not cover.
     pub fn confirm_busy(&mut self, sent_ms: u64) {
         if self.up {
-            self.heard_there_ms = self.heard_there_ms.max(Some(sent_ms));
+            self.lease_start_ms = self.lease_start_ms.max(Some(sent_ms));
         }
     }
 
-    /// This node can serve the other one: it is dialled.
+    /// Starts dialling the peer. Call this once this node can serve the peer's requests.
     pub fn begin(&mut self, effects: &mut Vec<LinkEffect>) {
         self.dial_at_once(effects);
     }
 
-    /// An attempt to dial begins, if one is due: says how to introduce this node. The nonce is to be
+    /// Starts a dial if one is due, and returns the handshake to send. The nonce must be
     /// unpredictable.
     pub fn dial(&mut self, nonce: u64, now_ms: u64) -> Option<Hello> {
         if !matches!(self.dialling, Dialling::Due(due_ms) if due_ms <= now_ms) {
             return None;
         }
-        self.dialling = Dialling::UnderWay { nonce, since_ms: self.ran(now_ms) };
+        self.dialling = Dialling::UnderWay { nonce, since_ms: self.run_time_ms(now_ms) };
         Some(Hello { nonce, ..self.own.clone() })
     }
 
-    /// Dials without a pause, unless that is under way or done.
+    /// Dials without backoff, unless a dial is in progress or has succeeded.
     fn dial_at_once(&mut self, effects: &mut Vec<LinkEffect>) {
         if self.dialled.is_none() && !matches!(self.dialling, Dialling::UnderWay { .. }) {
             self.dialling = Dialling::Due(0);
@@ -498,7 +514,7 @@ impl Link {
         }
     }
 
-    /// Dials again after a pause, unless that is decided already.
+    /// Schedules a dial after the backoff, unless one is already scheduled or in progress.
     fn retry(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
         if !matches!(self.dialling, Dialling::Idle) {
             return;
@@ -508,12 +524,12 @@ impl Link {
         self.backoff_ms = (self.backoff_ms * 2).min(BACKOFF_MS_MAX);
     }
 
-    /// Begins the attempt that is due, and gives up the one that has lasted too long.
+    /// Starts a dial that is due, or cancels one that has timed out.
     fn tick_dialling(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
         match self.dialling {
             Dialling::Due(due_ms) if due_ms <= now_ms => effects.push(LinkEffect::Dial),
             Dialling::UnderWay { since_ms, .. } if self.ran_ms >= since_ms + DIAL_MS_MAX => {
-                effects.push(LinkEffect::HangUp);
+                effects.push(LinkEffect::CancelDial);
                 self.dialling = Dialling::Idle;
                 self.retry(now_ms, effects);
             }
@@ -521,12 +537,12 @@ impl Link {
         }
     }
 
-    fn complain(&mut self, complaint: String, now_ms: u64, effects: &mut Vec<LinkEffect>) {
-        effects.extend(self.complaints.note(complaint, now_ms).map(LinkEffect::Complain));
+    fn warn(&mut self, complaint: String, now_ms: u64, effects: &mut Vec<LinkEffect>) {
+        effects.extend(self.log_limiter.filter(complaint, now_ms).map(LinkEffect::Warn));
     }
 
-    /// The node's configured address answered the dial with this introduction.
-    pub fn answered(
+    /// Handles the handshake with which the peer's configured address responded to a dial.
+    pub fn on_dial_response(
         &mut self,
         stream: StreamId,
         hello: Hello,
@@ -537,29 +553,33 @@ impl Link {
             return effects.push(LinkEffect::Close(stream));
         };
         self.dialling = Dialling::Idle;
-        let judged = self.own.judge(&hello).and_then(|()| match hello.node == self.other {
-            true => Ok(()),
-            false => Err(format!("node {} answers in place of node {}", hello.node, self.other)),
-        });
+        let judged =
+            self.own.check_compatible(&hello).and_then(|()| match hello.node == self.other {
+                true => Ok(()),
+                false => {
+                    Err(format!("node {} answers in place of node {}", hello.node, self.other))
+                }
+            });
         if let Err(why) = judged {
             effects.push(LinkEffect::Close(stream));
-            self.complain(format!("refused node {}: {why}", self.other), now_ms, effects);
+            self.warn(format!("refused node {}: {why}", self.other), now_ms, effects);
             return self.retry(now_ms, effects);
         }
-        if self.is_outlived(&hello) {
-            effects.extend([LinkEffect::Close(stream), LinkEffect::Outlived(hello.seen)]);
+        if self.is_own_incarnation_stale(&hello) {
+            effects.extend([LinkEffect::Close(stream), LinkEffect::StaleIncarnation(hello.seen)]);
             return self.retry(now_ms, effects);
         }
         self.backoff_ms = BACKOFF_MS_MIN;
-        for one in self.guest.iter_mut().chain(&mut self.held) {
+        for one in self.accepted.iter_mut().chain(&mut self.pending) {
             one.claimed_ms.get_or_insert(now_ms);
-            effects.push(LinkEffect::Say(stream, Word::Claim(one.hello.nonce)));
+            effects.push(LinkEffect::Send(stream, LinkMessage::Claim(one.hello.nonce)));
         }
-        self.dialled = Some(Dialled { stream, nonce, hello, since_ms: self.ran(now_ms) });
+        self.dialled =
+            Some(DialledStream { stream, nonce, hello, since_ms: self.run_time_ms(now_ms) });
         self.come_up(now_ms, effects);
     }
 
-    /// The attempt to dial that was under way has failed.
+    /// Handles the failure of the current dial.
     pub fn dial_failed(
         &mut self,
         failure: DialFailure,
@@ -570,94 +590,96 @@ impl Link {
         self.dialling = Dialling::Idle;
         let other = self.other;
         match failure {
-            // The streams of the process were read to their end before this attempt.
-            DialFailure::NobodyListens => {
-                if let Some((life, told @ false)) = &mut self.life {
+            // The old process's streams were read to their end before this dial.
+            DialFailure::ConnectionRefused => {
+                if let Some((incarnation, told @ false)) = &mut self.incarnation {
                     *told = true;
-                    let life = *life;
-                    // Had it dialled again, it would live.
-                    let dead = self.closed_there && self.guest.is_none() && self.held.is_empty();
-                    effects.push(LinkEffect::Ended { life, dead });
-                    // A firewall refuses connections as well. What was asked is final at once only
-                    // where the process has closed its streams itself, else after an election timeout.
+                    let incarnation = *incarnation;
+                    // If the peer has dialled again, it is alive.
+                    let dead =
+                        self.closed_by_peer && self.accepted.is_none() && self.pending.is_empty();
+                    effects.push(LinkEffect::Ended { incarnation, dead });
+                    // A firewall can also refuse connections. Pending requests are final at once
+                    // only if the process closed its streams itself, and otherwise after an
+                    // election timeout.
                     if dead {
-                        self.settle(effects);
+                        self.finalise_lost_requests(effects);
                     }
                 }
             }
             DialFailure::Unreachable(_) => {}
             DialFailure::Garbled(address, why) => {
-                self.complain(
-                    format!("cut off {address}, for node {other}: {why}"),
-                    now_ms,
-                    effects,
-                );
+                self.warn(format!("cut off {address}, for node {other}: {why}"), now_ms, effects);
             }
             DialFailure::Refused => {
                 let complaint = format!("node {other} refuses this node: its log says why");
-                self.complain(complaint, now_ms, effects);
+                self.warn(complaint, now_ms, effects);
             }
         }
         self.retry(now_ms, effects);
     }
 
-    /// A process at `from` has dialled and says that it is the other node. It is held until that is
-    /// proven; a link that stands goes on. Tells how to answer.
-    pub fn introduced(
+    /// Handles an incoming handshake from address `from` that claims to be the peer, and returns
+    /// how to respond. The stream is held until it is verified. An established link is not
+    /// affected.
+    pub fn on_hello(
         &mut self,
         stream: StreamId,
         hello: Hello,
         from: &str,
         now_ms: u64,
         effects: &mut Vec<LinkEffect>,
-    ) -> Greeting {
-        // It comes again and again, each time from another port.
+    ) -> HandshakeResult {
+        // Omit the port, which changes with every retry and would defeat log deduplication.
         let host = from.rsplit_once(':').map_or(from, |(host, _)| host);
-        if let Err(why) = self.own.judge(&hello) {
+        if let Err(why) = self.own.check_compatible(&hello) {
             let complaint = format!("refused node {} at {host}: {why}", self.other);
-            self.complain(complaint, now_ms, effects);
-            return Greeting::Refuse;
+            self.warn(complaint, now_ms, effects);
+            return HandshakeResult::Reject;
         }
-        if hello.life < self.own.seen.life {
-            // A process that was left over, or a node that has lost its data directory: it is told
-            // what it may not be again.
-            let (node, life, seen) = (hello.node, hello.life.0, self.own.seen.life.0);
-            let why = format!("node {node} has been started again since: {life} < {seen}");
-            self.complain(why, now_ms, effects);
-            return Greeting::Tell(self.own.clone());
+        if hello.incarnation < self.own.seen.incarnation {
+            // The dialler is a leftover process, or has lost its data directory. The response shows
+            // it which incarnations it must not reuse.
+            let (node, incarnation, seen) =
+                (hello.node, hello.incarnation.0, self.own.seen.incarnation.0);
+            let why = format!("node {node} has been started again since: {incarnation} < {seen}");
+            self.warn(why, now_ms, effects);
+            return HandshakeResult::Stale(self.own.clone());
         }
-        if self.is_outlived(&hello) {
-            // Is it? It is asked at its own address.
+        if self.is_own_incarnation_stale(&hello) {
+            // The handshake is unverified, so check its claim by dialling the peer's configured
+            // address.
             self.dial_at_once(effects);
-            return Greeting::LetGo;
+            return HandshakeResult::Close;
         }
-        if self.held.len() >= HELD_MAX
-            && let Some(oldest) = self.held.pop_front()
+        if self.pending.len() >= PENDING_MAX
+            && let Some(oldest) = self.pending.pop_front()
         {
             effects.push(LinkEffect::Close(oldest.stream));
         }
         match &self.dialled {
             Some(dialled) => {
-                effects.push(LinkEffect::Say(dialled.stream, Word::Claim(hello.nonce)));
+                effects.push(LinkEffect::Send(dialled.stream, LinkMessage::Claim(hello.nonce)));
             }
             None => self.dial_at_once(effects),
         }
         let claimed_ms = self.dialled.as_ref().map(|_| now_ms);
-        let (from, since_ms) = (from.to_owned(), self.ran(now_ms));
-        self.held.push_back(Introduction { stream, hello, from, since_ms, claimed_ms });
-        Greeting::Keep(self.own.clone())
+        let (from, since_ms) = (from.to_owned(), self.run_time_ms(now_ms));
+        self.pending.push_back(AcceptedStream { stream, hello, from, since_ms, claimed_ms });
+        HandshakeResult::Accept(self.own.clone())
     }
 
-    /// A word came on one of the streams. False if it has no place there.
-    pub fn hear(
+    /// Handles a link message from one of the streams. Returns false if the message is not valid on
+    /// that stream.
+    pub fn on_message(
         &mut self,
         stream: StreamId,
-        word: Word,
+        message: LinkMessage,
         now_ms: u64,
         effects: &mut Vec<LinkEffect>,
     ) -> bool {
-        match word {
-            Word::Claim(nonce) => {
+        match message {
+            LinkMessage::Claim(nonce) => {
                 if self.dialled_stream() == Some(stream) {
                     return false;
                 }
@@ -667,20 +689,20 @@ impl Link {
                     Dialling::Idle | Dialling::Due(_) => None,
                 };
                 let yours = [dialled, dialling].contains(&Some(nonce));
-                effects.push(LinkEffect::Say(stream, Word::Yours(nonce, yours)));
+                effects.push(LinkEffect::Send(stream, LinkMessage::Yours(nonce, yours)));
                 if yours {
-                    self.prove(stream, now_ms, effects);
+                    self.accept_pending(stream, now_ms, effects);
                 }
             }
-            Word::Yours(nonce, yours) => {
+            LinkMessage::Yours(nonce, yours) => {
                 if self.dialled_stream() != Some(stream) {
                     return false;
                 }
                 if !yours {
-                    self.disprove(nonce, now_ms, effects);
+                    self.reject_pending(nonce, now_ms, effects);
                 }
             }
-            Word::Ping { number, seen, abandoned, .. } => {
+            LinkMessage::Ping { number, seen, abandoned, .. } => {
                 if !self.up {
                     return false;
                 }
@@ -693,30 +715,31 @@ impl Link {
                 while let Some(&(pong, said_ms)) = self.pongs.front()
                     && pong <= seen
                 {
-                    self.heard_there_ms = self.heard_there_ms.max(Some(said_ms));
+                    self.lease_start_ms = self.lease_start_ms.max(Some(said_ms));
                     self.pongs.pop_front();
                 }
                 if self.pongs.len() < PONGS_MAX {
                     self.pongs.push_back((number, now_ms));
                 }
-                effects.push(LinkEffect::Say(stream, Word::Pong(number)));
+                effects.push(LinkEffect::Send(stream, LinkMessage::Pong(number)));
             }
-            Word::Pong(number) => {
+            LinkMessage::Pong(number) => {
                 if !self.up || number > self.pings {
                     return false;
                 }
                 self.seen = self.seen.max(number);
-                self.ponged_ms = self.ran(now_ms);
-                (self.spared, self.pings_without_pong, self.busy_since_ms) = (false, 0, None);
+                self.ponged_ms = self.run_time_ms(now_ms);
+                (self.timeouts_restarted, self.pings_without_pong, self.busy_since_ms) =
+                    (false, 0, None);
                 if std::mem::take(&mut self.suspected) {
                     // The next ping renews the lease, which must not cover any earlier request.
                     self.abandoned = self.requests;
                     effects.push(LinkEffect::Trust);
                 }
             }
-            Word::Busy(_) if !self.up => return false,
-            Word::Busy(stamp) => self.on_busy(stamp, now_ms, effects),
-            Word::Keepalive => return self.up,
+            LinkMessage::Busy(_) if !self.up => return false,
+            LinkMessage::Busy(stamp) => self.on_busy(stamp, now_ms, effects),
+            LinkMessage::Keepalive => return self.up,
         }
         true
     }
@@ -726,10 +749,10 @@ impl Link {
         if self.suspected || self.pings_without_pong >= PINGS {
             return;
         }
-        let ran_ms = self.ran(now_ms);
+        let ran_ms = self.run_time_ms(now_ms);
         let logged_at_ms = *self.busy_since_ms.get_or_insert(ran_ms) + BUSY_LOGGED_MS;
         if self.ponged_ms < logged_at_ms && logged_at_ms <= ran_ms {
-            effects.push(LinkEffect::Complain(format!(
+            effects.push(LinkEffect::Warn(format!(
                 "node {} has been running one command for {BUSY_LOGGED_MS} ms: its clients wait",
                 self.other
             )));
@@ -738,69 +761,72 @@ impl Link {
         effects.push(LinkEffect::Busy);
     }
 
-    /// The node does not know of an introduction with this nonce.
-    fn disprove(&mut self, nonce: u64, now_ms: u64, effects: &mut Vec<LinkEffect>) {
-        let place = self.held.iter().position(|held| held.hello.nonce == nonce);
-        let Some(held) = place.and_then(|place| self.held.remove(place)) else { return };
+    /// Closes the pending stream with this nonce, which the peer does not recognise.
+    fn reject_pending(&mut self, nonce: u64, now_ms: u64, effects: &mut Vec<LinkEffect>) {
+        let place = self.pending.iter().position(|held| held.hello.nonce == nonce);
+        let Some(held) = place.and_then(|place| self.pending.remove(place)) else { return };
         effects.push(LinkEffect::Close(held.stream));
         let why = "that node does not know of the introduction";
         let complaint = format!("cut off {}, for node {}: {why}", held.from, self.other);
-        self.complain(complaint, now_ms, effects);
+        self.warn(complaint, now_ms, effects);
     }
 
-    /// Who is at the other end of a stream knows what only the node can know.
-    fn prove(&mut self, stream: StreamId, now_ms: u64, effects: &mut Vec<LinkEffect>) {
-        let place = self.held.iter().position(|held| held.stream == stream);
-        let Some(held) = place.and_then(|place| self.held.remove(place)) else { return };
+    /// Accepts a pending stream as the peer's, because it has echoed a nonce that only the peer
+    /// knows.
+    fn accept_pending(&mut self, stream: StreamId, now_ms: u64, effects: &mut Vec<LinkEffect>) {
+        let place = self.pending.iter().position(|held| held.stream == stream);
+        let Some(held) = place.and_then(|place| self.pending.remove(place)) else { return };
         if self.up {
-            // It dials again only once it has dropped the link.
+            // The peer dials again only after it has dropped the link.
             self.go_down("it dialled again", now_ms, effects);
-        } else if let Some(earlier) = self.guest.take() {
+        } else if let Some(earlier) = self.accepted.take() {
             effects.push(LinkEffect::Close(earlier.stream));
         }
-        let met = self.dialled.as_ref().map(|dialled| dialled.hello.life);
-        if met.is_some_and(|life| life > held.hello.life) {
+        let met = self.dialled.as_ref().map(|dialled| dialled.hello.incarnation);
+        if met.is_some_and(|incarnation| incarnation > held.hello.incarnation) {
             effects.push(LinkEffect::Close(held.stream));
             return;
         }
-        self.guest = Some(held);
+        self.accepted = Some(held);
         self.come_up(now_ms, effects);
     }
 
-    /// The link stands once both streams do, to one and the same life of the other node.
+    /// Brings the link up if both streams are established to the same incarnation of the peer.
     fn come_up(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
-        let (Some(dialled), Some(guest)) = (&self.dialled, &self.guest) else { return };
+        let (Some(dialled), Some(guest)) = (&self.dialled, &self.accepted) else { return };
         if self.up {
             return;
         }
-        let (met, came) = (dialled.hello.life, guest.hello.life);
+        let (met, came) = (dialled.hello.incarnation, guest.hello.incarnation);
         if met < came {
             self.drop_dialled(effects);
             return self.dial_at_once(effects);
         }
         if came < met {
-            return self.drop_guest(effects);
+            return self.drop_accepted(effects);
         }
         let claimed_ms = guest.claimed_ms;
-        // What is said at the other's own address is its own.
+        // Take `seen` from the dialled stream, which certainly comes from the peer's configured
+        // address.
         let seen = dialled.hello.seen;
         let hello = Hello { seen, ..dialled.hello.latest(&guest.hello) };
-        self.see(LastSeen { life: hello.life, generation: 0 }, effects);
-        if self.life.is_some_and(|(life, _)| life < hello.life) {
-            self.settle(effects);
+        self.record_seen(LastSeen { incarnation: hello.incarnation, generation: 0 }, effects);
+        if self.incarnation.is_some_and(|(incarnation, _)| incarnation < hello.incarnation) {
+            self.finalise_lost_requests(effects);
         }
         self.up = true;
-        self.life = Some((hello.life, false));
-        self.closed_there = false;
-        let ran_ms = self.ran(now_ms);
-        (self.control_heard_ms, self.data_heard_ms, self.pings_without_data) = (ran_ms, ran_ms, 0);
-        (self.ponged_ms, self.spared) = (ran_ms, false);
+        self.incarnation = Some((hello.incarnation, false));
+        self.closed_by_peer = false;
+        let ran_ms = self.run_time_ms(now_ms);
+        (self.control_received_ms, self.data_received_ms, self.pings_without_data) =
+            (ran_ms, ran_ms, 0);
+        (self.ponged_ms, self.timeouts_restarted) = (ran_ms, false);
         (self.pings_without_pong, self.busy_seen, self.busy_since_ms) = (0, None, None);
         (self.abandoned, self.revoked) = (0, 0);
         (self.pinged_ms, self.pings, self.seen) = (now_ms, 0, 0);
         self.pongs.clear();
-        self.heard_there_ms = claimed_ms;
-        self.complaints.forget();
+        self.lease_start_ms = claimed_ms;
+        self.log_limiter.clear_history();
         effects.push(LinkEffect::Up(hello));
     }
 
@@ -808,17 +834,17 @@ impl Link {
         effects.extend(self.dialled.take().map(|one| LinkEffect::Close(one.stream)));
     }
 
-    fn drop_guest(&mut self, effects: &mut Vec<LinkEffect>) {
-        effects.extend(self.guest.take().map(|one| LinkEffect::Close(one.stream)));
+    fn drop_accepted(&mut self, effects: &mut Vec<LinkEffect>) {
+        effects.extend(self.accepted.take().map(|one| LinkEffect::Close(one.stream)));
     }
 
-    /// Drops a stream that has become part of no link for long: the other node may have lost it from
-    /// sight.
-    fn drop_lone(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
+    /// Closes a stream that has not become part of a link within [`PENDING_TIMEOUT_MS`]. The peer may have
+    /// forgotten it.
+    fn drop_unpaired(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
         let ran_ms = self.ran_ms;
-        let is_old = |since_ms: u64| since_ms + HELD_MS <= ran_ms;
-        if self.guest.as_ref().is_some_and(|guest| is_old(guest.since_ms)) {
-            self.drop_guest(effects);
+        let is_old = |since_ms: u64| since_ms + PENDING_TIMEOUT_MS <= ran_ms;
+        if self.accepted.as_ref().is_some_and(|guest| is_old(guest.since_ms)) {
+            self.drop_accepted(effects);
         }
         if self.dialled.as_ref().is_some_and(|dialled| is_old(dialled.since_ms)) {
             self.drop_dialled(effects);
@@ -828,18 +854,19 @@ impl Link {
 
     /// Records that a stream has delivered a packet.
     #[inline]
-    pub fn heard(&mut self, stream: StreamId, now_ms: u64) {
+    pub fn on_packet(&mut self, stream: StreamId, now_ms: u64) {
         if self.data_stream() == Some(stream) {
-            (self.data_heard_ms, self.pings_without_data) = (self.ran(now_ms), 0);
+            (self.data_received_ms, self.pings_without_data) = (self.run_time_ms(now_ms), 0);
         } else if self.control_stream() == Some(stream) {
-            self.control_heard_ms = self.ran(now_ms);
+            self.control_received_ms = self.run_time_ms(now_ms);
         }
     }
 
     /// Returns the reason to close the link, if a connection has been silent for too long.
     fn silence(&self) -> Option<String> {
         let is_silent = |heard_ms: u64| self.ran_ms.saturating_sub(heard_ms) >= SILENCE_MS;
-        let subject = match (is_silent(self.control_heard_ms), is_silent(self.data_heard_ms)) {
+        let subject = match (is_silent(self.control_received_ms), is_silent(self.data_received_ms))
+        {
             (true, true) => "",
             (true, false) => "the control connection was ",
             // A busy node sends neither pings nor keepalives. Pings prove that keepalives were sent.
@@ -851,14 +878,14 @@ impl Link {
 
     /// Returns how long this process has run, in ms. A gap between two ticks counts for one ping interval
     /// at most, so a node is suspected only after it has missed several pings.
-    fn ran(&self, now_ms: u64) -> u64 {
+    fn run_time_ms(&self, now_ms: u64) -> u64 {
         let since_tick = self.ticked_ms.map_or(0, |ticked_ms| now_ms.saturating_sub(ticked_ms));
         self.ran_ms + since_tick.min((self.suspect_ms / PINGS).max(2 * TICK_MS))
     }
 
-    /// A stream has ended, or is to end because of what came on it. `in_order` if the other side
-    /// closed it after its last word. A node is not lost by the end of a stream that became part of no
-    /// link, but the reason is told all the same.
+    /// Handles a stream that has closed, or must close because of invalid input. `in_order` is true
+    /// if the peer closed it cleanly after its last message. If the stream was not part of an
+    /// established link, the peer is not lost, but the reason is still logged.
     pub fn closed(
         &mut self,
         stream: StreamId,
@@ -867,76 +894,76 @@ impl Link {
         now_ms: u64,
         effects: &mut Vec<LinkEffect>,
     ) {
-        if let Some(from) = self.stranger(stream) {
+        if let Some(from) = self.unlinked_address(stream) {
             let complaint = format!("cut off {from}, for node {}: {why}", self.other);
-            self.complain(complaint, now_ms, effects);
+            self.warn(complaint, now_ms, effects);
         }
-        if let Some(place) = self.held.iter().position(|held| held.stream == stream) {
-            self.held.remove(place);
+        if let Some(place) = self.pending.iter().position(|held| held.stream == stream) {
+            self.pending.remove(place);
             effects.push(LinkEffect::Close(stream));
         } else if !self.has(stream) {
         } else if self.up {
-            self.closed_there = in_order;
+            self.closed_by_peer = in_order;
             self.go_down(why, now_ms, effects);
         } else if self.dialled_stream() == Some(stream) {
             self.drop_dialled(effects);
             self.retry(now_ms, effects);
         } else {
-            self.drop_guest(effects);
+            self.drop_accepted(effects);
         }
     }
 
-    /// Who is at the other end of a stream that is not part of a standing link.
-    fn stranger(&self, stream: StreamId) -> Option<&str> {
-        let accepted = self.held.iter().chain(self.guest.as_ref().filter(|_| !self.up));
+    /// Returns the remote address of an incoming stream that is not part of an established link.
+    fn unlinked_address(&self, stream: StreamId) -> Option<&str> {
+        let accepted = self.pending.iter().chain(self.accepted.as_ref().filter(|_| !self.up));
         accepted.into_iter().find(|one| one.stream == stream).map(|one| one.from.as_str())
     }
 
     fn go_down(&mut self, why: &str, now_ms: u64, effects: &mut Vec<LinkEffect>) {
         self.drop_dialled(effects);
-        self.drop_guest(effects);
-        self.heard_there_ms = None;
+        self.drop_accepted(effects);
+        self.lease_start_ms = None;
         if std::mem::take(&mut self.up) {
             self.suspected = false;
-            self.adrift_since_ms = Some(self.ponged_ms);
+            self.lost_link_pong_ms = Some(self.ponged_ms);
             effects.push(LinkEffect::Down(why.to_owned()));
         }
         self.retry(now_ms, effects);
     }
 
-    /// What was asked over lost links is final.
-    fn settle(&mut self, effects: &mut Vec<LinkEffect>) {
-        if self.adrift_since_ms.take().is_some() {
+    /// Reports that requests sent over lost links can no longer be executed.
+    fn finalise_lost_requests(&mut self, effects: &mut Vec<LinkEffect>) {
+        if self.lost_link_pong_ms.take().is_some() {
             effects.push(LinkEffect::Final);
         }
     }
 
-    /// Lets time pass: dials, pings, suspects, gives up.
+    /// Advances time: dials, sends pings, and enforces the timeouts.
     pub fn tick(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
-        self.ran_ms = self.ran(now_ms);
+        self.ran_ms = self.run_time_ms(now_ms);
         let ticked_ms = self.ticked_ms.replace(now_ms).unwrap_or(now_ms);
         let was_stopped = now_ms.saturating_sub(ticked_ms) >= STOPPED_MS;
-        if was_stopped && !std::mem::replace(&mut self.spared, true) {
-            // The data connection gets no fresh interval: every pong clears `spared`, so repeated
+        if was_stopped && !std::mem::replace(&mut self.timeouts_restarted, true) {
+            // The data connection gets no fresh interval: every pong clears `timeouts_restarted`, so repeated
             // pauses would hide its stall.
-            (self.control_heard_ms, self.ponged_ms) = (self.ran_ms, self.ran_ms);
+            (self.control_received_ms, self.ponged_ms) = (self.ran_ms, self.ran_ms);
         }
         self.tick_dialling(now_ms, effects);
-        while let Some(held) = self.held.front()
-            && held.since_ms + HELD_MS <= self.ran_ms
-            && let Some(held) = self.held.pop_front()
+        while let Some(held) = self.pending.front()
+            && held.since_ms + PENDING_TIMEOUT_MS <= self.ran_ms
+            && let Some(held) = self.pending.pop_front()
         {
             effects.push(LinkEffect::Close(held.stream));
             let why = "nobody confirms its introduction";
             let complaint = format!("cut off {}, for node {}: {why}", held.from, self.other);
-            self.complain(complaint, now_ms, effects);
+            self.warn(complaint, now_ms, effects);
         }
         let is_final = |since_ms: u64| self.ran_ms.saturating_sub(since_ms) >= self.suspect_ms;
-        if self.adrift_since_ms.is_some_and(is_final) {
-            self.settle(effects);
+        if self.lost_link_pong_ms.is_some_and(is_final) {
+            self.finalise_lost_requests(effects);
         }
         if !self.up {
-            return self.drop_lone(now_ms, effects);
+            return self.drop_unpaired(now_ms, effects);
         }
         if let Some(why) = self.silence() {
             return self.go_down(&why, now_ms, effects);
@@ -949,15 +976,16 @@ impl Link {
             self.pinged_ms = now_ms;
             self.pings += 1;
             let Link { pings: number, seen, abandoned, busy_seen: busy, .. } = *self;
-            let ping = Word::Ping { number, seen, abandoned, busy };
-            effects.extend(self.control_stream().map(|stream| LinkEffect::Say(stream, ping)));
-            effects
-                .extend(self.data_stream().map(|stream| LinkEffect::Say(stream, Word::Keepalive)));
+            let ping = LinkMessage::Ping { number, seen, abandoned, busy };
+            effects.extend(self.control_stream().map(|stream| LinkEffect::Send(stream, ping)));
+            effects.extend(
+                self.data_stream().map(|stream| LinkEffect::Send(stream, LinkMessage::Keepalive)),
+            );
         }
     }
 }
 
 #[cfg(test)]
-mod scripts;
+mod golden;
 #[cfg(test)]
 mod tests;

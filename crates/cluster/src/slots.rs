@@ -1,25 +1,27 @@
-//! From a key to its slot, and from a slot of a table to its partition.
+//! Maps a key to its slot, and a table's slot to its partition.
 //!
-//! A slot is Redis Cluster's: CRC16/XMODEM of the key modulo 16384, or of the key's *hash tag* if
-//! it has one, so that `{user7}.name` and `{user7}.mail` share a slot and clients that place keys
-//! by tag find them placed so here
-//! (<https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/>).
+//! Slots follow the [Redis Cluster
+//! specification](https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/):
+//! CRC16/XMODEM of the key, modulo 16384. If the key has a *hash tag*, only the tag is hashed.
+//! `{user7}.name` and `{user7}.mail` therefore share a slot, as clients expect.
 //!
-//! A partition is a contiguous run of slots, and the [`Ring`] cuts the slots into runs whose
-//! lengths differ by one at most. Tables of one storage class share partitions; each class has a
-//! ring's partitions of its own, one class's numbers behind the other's, and the [`Atlas`] knows
-//! which table is where. This hash is never used to place a key *inside* its partition
-//! (see `quorate_store::tables::KeyHasher`): all keys of a partition agree in it, so a table
-//! placed by it would be lopsided.
+//! A partition is a contiguous range of slots. [`SlotRanges`] divides the slots into ranges whose lengths
+//! differ by at most one. Tables of the same storage class share their partitions. Each class has
+//! its own full set of partitions, numbered after the previous class, and [`SlotMap`] maps each table
+//! to its set.
+//!
+//! This hash is never used to place a key *inside* its partition (see
+//! `quorate_store::tables::KeyHasher`). The keys of one partition have similar slots, so such a
+//! hash table would be unbalanced.
 
 use quorate_base::ids::{PartitionId, Slot, TABLES, TableIndex, TableSet};
 use std::ops::RangeInclusive;
 
-/// How many slots there are.
+/// The number of slots.
 pub const SLOTS: u16 = 16384;
 
-/// CRC16/XMODEM by tables: the polynomial is 0x1021, nothing is reflected, the start is 0. Table
-/// `n` tells what a byte does that `n` more bytes follow.
+/// Lookup tables for CRC16/XMODEM: polynomial 0x1021, no reflection, initial value 0. Table `n`
+/// gives the contribution of a byte that is followed by `n` more bytes.
 static CRC16: [[u16; 256]; 8] = {
     let mut tables = [[0; 256]; 8];
     let mut byte = 0;
@@ -46,8 +48,8 @@ static CRC16: [[u16; 256]; 8] = {
     tables
 };
 
-/// CRC16/XMODEM, eight bytes a step (Kounavis and Berry 2005, "slicing-by-8"): a byte a step is a
-/// chain of loads that each wait for the one before, and was a third of a GET's work.
+/// Computes CRC16/XMODEM eight bytes at a time (Kounavis and Berry 2005, "slicing-by-8"). The
+/// bytewise algorithm is a chain of dependent loads, and took a third of the time of a `GET`.
 #[inline]
 fn crc16(bytes: &[u8]) -> u16 {
     let (chunks, rest) = bytes.as_chunks::<8>();
@@ -63,8 +65,8 @@ fn crc16(bytes: &[u8]) -> u16 {
     rest.iter().fold(crc, |crc, byte| (crc << 8) ^ CRC16[0][usize::from((crc >> 8) as u8 ^ byte)])
 }
 
-/// The part of the key that is hashed: what stands between the first `{` and the first `}` after
-/// it, or the whole key when there is no such pair or nothing between them.
+/// Returns the part of the key that is hashed: the bytes between the first `{` and the next `}`.
+/// Returns the whole key if there is no such pair or it is empty.
 #[inline]
 fn hashed(key: &[u8]) -> &[u8] {
     let Some(open) = memchr::memchr(b'{', key) else { return key };
@@ -75,48 +77,49 @@ fn hashed(key: &[u8]) -> &[u8] {
     }
 }
 
-/// The key's slot.
+/// Returns the key's slot.
 #[inline]
 pub fn slot_of(key: &[u8]) -> Slot {
     Slot(crc16(hashed(key)) % SLOTS)
 }
 
-/// How the slots are cut into partitions.
+/// The division of the slots into partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ring {
+pub struct SlotRanges {
     partitions: u16,
 }
 
-impl Ring {
-    /// Cuts the slots into `partitions` runs: at least one, and none empty.
-    pub fn new(partitions: u16) -> Ring {
+impl SlotRanges {
+    /// Divides the slots into `partitions` ranges. Panics unless `partitions` is between 1 and
+    /// [`SLOTS`].
+    pub fn new(partitions: u16) -> SlotRanges {
         assert!((1..=SLOTS).contains(&partitions), "1 to {SLOTS} partitions, not {partitions}");
-        Ring { partitions }
+        SlotRanges { partitions }
     }
 
-    /// How many partitions there are.
+    /// Returns the number of partitions.
     #[inline]
     pub fn partitions(self) -> u16 {
         self.partitions
     }
 
-    /// The partition that the slot belongs to.
+    /// Returns the partition that contains the slot.
     #[inline]
     pub fn partition_of(self, slot: Slot) -> PartitionId {
         let partition = u32::from(slot.0) * u32::from(self.partitions) / u32::from(SLOTS);
         PartitionId(partition as u16)
     }
 
-    /// The partition that the key belongs to.
+    /// Returns the partition that contains the key.
     #[inline]
     pub fn partition_of_key(self, key: &[u8]) -> PartitionId {
         self.partition_of(slot_of(key))
     }
 
-    /// The slots of the partition.
+    /// Returns the slots of the partition.
     pub fn slots_of(self, partition: PartitionId) -> RangeInclusive<u16> {
         assert!(partition.0 < self.partitions, "no partition {partition} of {}", self.partitions);
-        // The first slot that `partition_of` sends to a partition or to one after it.
+        // The first slot that `partition_of` maps to this partition or a later one.
         let first = |partition: u32| {
             (partition * u32::from(SLOTS)).div_ceil(u32::from(self.partitions)) as u16
         };
@@ -125,80 +128,81 @@ impl Ring {
     }
 }
 
-/// Where the slots of every table lie.
+/// The map from each table's slots to partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Atlas {
-    ring: Ring,
+pub struct SlotMap {
+    slot_ranges: SlotRanges,
     /// The first partition of each table's class.
     first: [u16; TABLES],
-    /// The same, but for an eventual table the first partition of its first replica.
+    /// Like `first`, but for an eventual table the first partition of its first replica.
     first_stored: [u16; TABLES],
     classes: u16,
     eventual: [bool; TABLES],
 }
 
-impl Atlas {
-    /// Gives each storage class the ring's partitions; `class_of` tells the class of a table, of
-    /// which there are as many as the highest one says. The partitions of all classes together have
-    /// to have numbers.
-    pub fn new(ring: Ring, class_of: impl Fn(TableIndex) -> usize) -> Atlas {
+impl SlotMap {
+    /// Creates a map in which each storage class has its own set of partitions. `class_of` returns
+    /// a table's class, and the highest class determines the number of classes. The total number of
+    /// partitions must fit in a `u16`.
+    pub fn new(slot_ranges: SlotRanges, class_of: impl Fn(TableIndex) -> usize) -> SlotMap {
         let mut first = [0; TABLES];
         let mut classes = 1;
         for table in TableIndex::all() {
             let class = class_of(table) as u16;
-            first[table.index()] = class * ring.partitions;
+            first[table.index()] = class * slot_ranges.partitions;
             classes = classes.max(class + 1);
         }
-        Atlas { ring, first, first_stored: first, classes, eventual: [false; TABLES] }
+        SlotMap { slot_ranges, first, first_stored: first, classes, eventual: [false; TABLES] }
     }
 
-    /// The same, where some tables are eventual: `asked_for` tells the first of the numbers by which their
-    /// partitions are asked for, which any copy answers to. `classes` counts each copy as one.
+    /// Marks some tables as eventual. For such a table, `first_virtual_id` returns the first of the
+    /// virtual partition ids that requests use, which any replica can serve. `classes` counts each
+    /// replica of an eventual class as a separate class.
     pub fn with_eventual(
         mut self,
         classes: usize,
-        asked_for: impl Fn(TableIndex) -> Option<u16>,
-    ) -> Atlas {
+        first_virtual_id: impl Fn(TableIndex) -> Option<u16>,
+    ) -> SlotMap {
         self.classes = classes as u16;
         for table in TableIndex::all() {
-            if let Some(first) = asked_for(table) {
+            if let Some(first) = first_virtual_id(table) {
                 (self.first[table.index()], self.eventual[table.index()]) = (first, true);
             }
         }
         self
     }
 
-    /// Whether every copy of the table takes writes.
+    /// Returns whether the table is eventual, which means that every replica accepts writes.
     #[inline]
     pub fn is_eventual(&self, table: TableIndex) -> bool {
         self.eventual[table.index()]
     }
 
-    /// How the slots are cut, in every class alike.
-    pub fn ring(&self) -> Ring {
-        self.ring
+    /// Returns the division of the slots, which is the same for every class.
+    pub fn slot_ranges(&self) -> SlotRanges {
+        self.slot_ranges
     }
 
-    /// The partition that holds a table's slot.
+    /// Returns the partition that holds a table's slot.
     #[inline]
     pub fn partition_of(&self, table: TableIndex, slot: Slot) -> PartitionId {
-        PartitionId(self.first[table.index()] + self.ring.partition_of(slot).0)
+        PartitionId(self.first[table.index()] + self.slot_ranges.partition_of(slot).0)
     }
 
-    /// The partition that holds a table's key.
+    /// Returns the partition that holds a table's key.
     #[inline]
     pub fn partition_of_key(&self, table: TableIndex, key: &[u8]) -> PartitionId {
         self.partition_of(table, slot_of(key))
     }
 
-    /// The partitions that a table lies in, in order.
+    /// Returns the partitions of a table.
     pub fn partitions_of(&self, table: TableIndex) -> Partitions {
-        Partitions { first: self.first[table.index()], count: self.ring.partitions }
+        Partitions { first: self.first[table.index()], count: self.slot_ranges.partitions }
     }
 
-    /// The partitions of all tables, in order.
+    /// Returns the partitions of all tables.
     pub fn all(&self) -> Partitions {
-        Partitions { first: 0, count: self.classes * self.ring.partitions }
+        Partitions { first: 0, count: self.classes * self.slot_ranges.partitions }
     }
 
     /// Returns the partitions that store any table outside `skipped`, in order.
@@ -212,13 +216,13 @@ impl Atlas {
         })
     }
 
-    /// Whether two tables lie in the same partitions: they are of one storage class.
-    pub fn lie_together(&self, one: TableIndex, other: TableIndex) -> bool {
+    /// Returns whether two tables have the same storage class, and therefore the same partitions.
+    pub fn share_partitions(&self, one: TableIndex, other: TableIndex) -> bool {
         self.first[one.index()] == self.first[other.index()]
     }
 }
 
-/// Partitions with consecutive numbers; at least one.
+/// A non-empty range of consecutive partition ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Partitions {
     first: u16,
@@ -226,32 +230,32 @@ pub struct Partitions {
 }
 
 impl Partitions {
-    /// How many there are.
+    /// Returns the number of partitions.
     pub fn count(self) -> u16 {
         self.count
     }
 
-    /// The one at a place, counted round and round.
+    /// Returns the partition at index `place`, modulo the number of partitions.
     pub fn at(self, place: u64) -> PartitionId {
         PartitionId(self.first + (place % u64::from(self.count)) as u16)
     }
 
-    /// The first one.
+    /// Returns the first partition.
     pub fn first(self) -> PartitionId {
         PartitionId(self.first)
     }
 
-    /// The last one.
+    /// Returns the last partition.
     pub fn last(self) -> PartitionId {
         PartitionId(self.first + self.count - 1)
     }
 
-    /// Whether this is one of them.
+    /// Returns whether the range contains the partition.
     pub fn contains(self, partition: PartitionId) -> bool {
         (self.first()..=self.last()).contains(&partition)
     }
 
-    /// All of them, in order.
+    /// Returns the partitions in order.
     pub fn iter(self) -> impl ExactSizeIterator<Item = PartitionId> {
         (self.first..self.first + self.count).map(PartitionId)
     }
@@ -268,7 +272,7 @@ mod tests {
         // The check value of the CRC catalogue and of the Redis Cluster specification.
         assert_eq!(crc16(b"123456789"), 0x31c3);
         assert_eq!(crc16(b""), 0);
-        // Bit by bit, as the specification has it.
+        // The bitwise algorithm from the specification.
         let slow = |bytes: &[u8]| {
             bytes.iter().fold(0u16, |crc, byte| {
                 (0..8).fold(crc ^ u16::from(*byte) << 8, |crc, _| {
@@ -285,7 +289,7 @@ mod tests {
 
     #[test]
     fn published_vectors() {
-        // CLUSTER KEYSLOT in the documentation of Redis.
+        // The examples of CLUSTER KEYSLOT in the Redis documentation.
         assert_eq!(slot_of(b"somekey"), Slot(11058));
         assert_eq!(slot_of(b"foo{hash_tag}"), Slot(2515));
         assert_eq!(slot_of(b"bar{hash_tag}"), Slot(2515));
@@ -301,26 +305,29 @@ mod tests {
     }
 
     #[test]
-    fn partitions_are_runs_of_nearly_one_length() {
+    fn partitions_are_contiguous_ranges_of_almost_equal_length() {
         for partitions in (1..=SLOTS).step_by(7).chain([2, 3, 12, 16, 255, 256, 1000, SLOTS]) {
-            let ring = Ring::new(partitions);
+            let slot_ranges = SlotRanges::new(partitions);
             let mut next = 0;
             for partition in (0..partitions).map(PartitionId) {
-                let slots = ring.slots_of(partition);
+                let slots = slot_ranges.slots_of(partition);
                 assert_eq!(*slots.start(), next, "{partitions} partitions");
                 let least = usize::from(SLOTS / partitions);
                 assert!((least..=least + 1).contains(&slots.len()), "{partitions}: {slots:?}");
-                assert_eq!(ring.partition_of(Slot(*slots.start())), partition);
-                assert_eq!(ring.partition_of(Slot(*slots.end())), partition);
+                assert_eq!(slot_ranges.partition_of(Slot(*slots.start())), partition);
+                assert_eq!(slot_ranges.partition_of(Slot(*slots.end())), partition);
                 next = slots.end() + 1;
             }
             assert_eq!(next, SLOTS);
         }
     }
 
-    /// `slot KEY..` tells each key's slot and what was hashed; `ring N [KEY..]` tells the runs of
-    /// slots of N partitions, or the partitions of the keys; `atlas N KEY CLASS..` tells where the
-    /// key lies in the first tables, which are of these classes.
+    /// Runs golden tests with these commands:
+    ///
+    /// - `slot KEY..` prints each key's slot and its hashed part.
+    /// - `ring N [KEY..]` prints the slot ranges of N partitions, or the partitions of the keys.
+    /// - `atlas N KEY CLASS..` prints the key's partition in the first tables, which have the given
+    ///   classes.
     struct Runner;
 
     impl goldenscript::Runner for Runner {
@@ -341,35 +348,35 @@ mod tests {
                     }
                 }
                 "ring" => {
-                    let ring = Ring::new(args.next_pos().ok_or("how many?")?.parse()?);
+                    let slot_ranges = SlotRanges::new(args.next_pos().ok_or("how many?")?.parse()?);
                     let mut keys = false;
                     while let Some(key) = args.next_pos() {
                         keys = true;
-                        let partition = ring.partition_of_key(key.as_bytes());
+                        let partition = slot_ranges.partition_of_key(key.as_bytes());
                         let slot = slot_of(key.as_bytes()).0;
                         writeln!(out, "{key:?} slot {slot} partition {partition}")?;
                     }
                     if !keys {
-                        for partition in (0..ring.partitions()).map(PartitionId) {
-                            let slots = ring.slots_of(partition);
+                        for partition in (0..slot_ranges.partitions()).map(PartitionId) {
+                            let slots = slot_ranges.slots_of(partition);
                             let (first, last) = (slots.start(), slots.end());
                             writeln!(out, "{partition}: {first}-{last}, {}", slots.len())?;
                         }
                     }
                 }
                 "atlas" => {
-                    let ring = Ring::new(args.next_pos().ok_or("how many?")?.parse()?);
+                    let slot_ranges = SlotRanges::new(args.next_pos().ok_or("how many?")?.parse()?);
                     let key = args.next_pos().ok_or("which key?")?.as_bytes();
                     let mut classes: Vec<usize> = Vec::new();
                     while let Some(class) = args.next_pos() {
                         classes.push(class.parse()?);
                     }
                     let of = |table: TableIndex| classes.get(table.index()).copied();
-                    let atlas = Atlas::new(ring, |table| of(table).unwrap_or(0));
-                    writeln!(out, "{} partitions", atlas.all().count())?;
+                    let slot_map = SlotMap::new(slot_ranges, |table| of(table).unwrap_or(0));
+                    writeln!(out, "{} partitions", slot_map.all().count())?;
                     for table in TableIndex::all().take(classes.len()) {
                         let (own, held) =
-                            (atlas.partitions_of(table), atlas.partition_of_key(table, key));
+                            (slot_map.partitions_of(table), slot_map.partition_of_key(table, key));
                         assert!(own.contains(held) && own.iter().all(|id| own.contains(id)));
                         let (first, last) = (own.first(), own.last());
                         writeln!(
@@ -389,7 +396,7 @@ mod tests {
     #[test]
     fn scripts() {
         for script in ["keys", "ring", "atlas"] {
-            goldenscript::run(&mut Runner, format!("tests/scripts/slots/{script}")).unwrap();
+            goldenscript::run(&mut Runner, format!("tests/golden/slots/{script}")).unwrap();
         }
     }
 }

@@ -1,83 +1,86 @@
-//! Who holds what, and who leads what: the one owner of both on a node.
+//! A node's single source of truth for the replicas and the leader of each partition.
 //!
-//! **Placement** says which nodes hold a copy of each partition, and which of them should lead it. It is
-//! data: made once, when the cluster is formed, and kept in the data directory. Nothing works it out
-//! again, so a cluster may one day be placed in another way than a new one would be.
+//! The **placement** lists the nodes that hold each partition, and its preferred leader. It is
+//! computed once, when the cluster is formed, and stored in the data directory. It is never
+//! recomputed, so an existing cluster's placement may differ from that of a new one.
 //!
-//! A **topology** adds who leads, as far as is known here. News of leaders come late, twice and out of
-//! order; each names a term, and only a later term changes anything. Every change raises the
-//! **epoch**, so that what is derived from a topology (routes, for one) knows when to look again.
+//! The **topology** adds the current leaders, as far as this node knows them. Leader announcements
+//! can be late, duplicated or reordered, so only one with a later term has an effect. Every change
+//! increments the **epoch**, which invalidates derived data such as cached routes.
 //!
 //! ```text
-//!  groups, other nodes ── news(partition, node, term) ──▶ Topology ──▶ routes, by epoch
-//!                                                            │
-//!                                        views: Coordinator, partitions of an arbiter
+//!  raft groups, other nodes ── (partition, node, term) ──▶ Topology ──▶ routes, cached by epoch
+//!                                                             │
+//!                                    views: the Coordinator, a worker thread's partitions
 //! ```
 //!
-//! All actors of a node share one topology. The cores that decide by it have a view of their own,
-//! a copy that hears the same news by message: what such a core knows changes between two of its
-//! messages and never within one.
+//! All actors of a node share one topology. A core that makes decisions from it has a private
+//! *view*, which receives the same announcements as messages. The view therefore never changes
+//! while the core handles a message.
 
 use quorate_base::ids::{NodeId, PartitionId, Term};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Which nodes hold a copy of each partition; the one that should lead it comes first.
+/// The nodes that hold a replica of each partition, with the preferred leader first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
     replicas: Vec<Vec<NodeId>>,
 }
 
 impl Placement {
-    /// Places partitions, by number.
+    /// Creates a placement from each partition's nodes, indexed by partition id.
     ///
     /// # Panics
-    /// When a partition is placed nowhere, or twice on a node.
+    /// Panics if a partition has no node, or lists a node twice.
     pub fn new(replicas: Vec<Vec<NodeId>>) -> Placement {
-        assert!(replicas.iter().all(|nodes| is_sound(nodes)), "a partition has nodes, each once");
+        assert!(
+            replicas.iter().all(|nodes| is_valid_replica_list(nodes)),
+            "a partition has nodes, each once"
+        );
         Placement { replicas }
     }
 
-    /// How many partitions there are.
+    /// Returns the number of partitions.
     pub fn len(&self) -> usize {
         self.replicas.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no partitions.
     pub fn is_empty(&self) -> bool {
         self.replicas.is_empty()
     }
 
-    /// The nodes that hold a partition; none if there is no such partition.
+    /// Returns the nodes that hold a partition, or an empty slice if it does not exist.
     #[inline]
     pub fn replicas(&self, partition: PartitionId) -> &[NodeId] {
         self.replicas.get(partition.index()).map_or(&[], Vec::as_slice)
     }
 
-    /// The node that should lead a partition.
+    /// Returns a partition's preferred leader.
     pub fn preferred(&self, partition: PartitionId) -> Option<NodeId> {
         self.replicas(partition).first().copied()
     }
 
-    /// Whether a partition has copies, so that another leader will come if one is lost.
+    /// Returns whether a partition has several replicas, so that a lost leader can be replaced.
     pub fn is_replicated(&self, partition: PartitionId) -> bool {
         self.replicas(partition).len() > 1
     }
 
-    /// All partitions, by number.
+    /// Returns all partition ids in order.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
         (0..self.replicas.len() as u16).map(PartitionId)
     }
 
-    /// Those that a node holds.
+    /// Returns the partitions of which a node holds a replica.
     pub fn held_by(&self, node: NodeId) -> impl Iterator<Item = PartitionId> {
         self.partitions().filter(move |id| self.replicas(*id).contains(&node))
     }
 
-    /// Which of a node's Buckets holds each partition; none where the node does not. What the node
-    /// should lead is divided evenly, and so is the rest.
-    pub fn over_buckets(&self, node: NodeId, buckets: usize) -> Vec<Option<usize>> {
+    /// Returns the index of the node's Bucket for each partition, or `None` where the node has no
+    /// replica. The partitions that the node should lead are spread evenly, and so are the others.
+    pub fn assign_to_buckets(&self, node: NodeId, buckets: usize) -> Vec<Option<usize>> {
         let mut turns = [0, 0];
         let mut next = |nodes: &Vec<NodeId>| {
             nodes.contains(&node).then(|| {
@@ -89,17 +92,21 @@ impl Placement {
         self.replicas.iter().map(&mut next).collect()
     }
 
-    /// Whether this may be how a cluster's partitions are placed: as many of them as `made` has, on
-    /// nodes that there are, each with as many copies as there.
+    /// Checks that this placement has the same partition count and replica counts as `expected`, and
+    /// names only existing nodes.
     ///
     /// # Errors
-    /// In a few words, what does not fit.
-    pub fn check(&self, made: &Placement, is_node: impl Fn(NodeId) -> bool) -> Result<(), String> {
-        if self.len() != made.len() {
-            return Err(format!("it has {} partitions, not {}", self.len(), made.len()));
+    /// Returns a short description of the first mismatch.
+    pub fn check(
+        &self,
+        expected: &Placement,
+        is_node: impl Fn(NodeId) -> bool,
+    ) -> Result<(), String> {
+        if self.len() != expected.len() {
+            return Err(format!("it has {} partitions, not {}", self.len(), expected.len()));
         }
         for id in self.partitions() {
-            let (nodes, copies) = (self.replicas(id), made.replicas(id).len());
+            let (nodes, copies) = (self.replicas(id), expected.replicas(id).len());
             if let Some(node) = nodes.iter().find(|node| !is_node(**node)) {
                 return Err(format!("it names node {node}, which cluster.yaml does not"));
             }
@@ -111,17 +118,17 @@ impl Placement {
         Ok(())
     }
 
-    /// What [`Placement`]'s text says. The text is one that was displayed.
+    /// Parses the text that [`Placement`]'s `Display` implementation produces.
     ///
     /// # Errors
-    /// In a few words, when it is not.
+    /// Returns a short description if the text is malformed.
     pub fn parse(text: &str) -> Result<Placement, String> {
         let node =
             |word: &str| word.parse().map(NodeId).map_err(|_| format!("{word:?} is no node"));
         let mut replicas = Vec::new();
         for (partition, nodes) in text.split_whitespace().enumerate() {
             let nodes: Vec<NodeId> = nodes.split(',').map(node).collect::<Result<_, _>>()?;
-            if !is_sound(&nodes) {
+            if !is_valid_replica_list(&nodes) {
                 return Err(format!("partition {partition} is twice on a node"));
             }
             replicas.push(nodes);
@@ -130,11 +137,11 @@ impl Placement {
     }
 }
 
-fn is_sound(nodes: &[NodeId]) -> bool {
+fn is_valid_replica_list(nodes: &[NodeId]) -> bool {
     !nodes.is_empty() && (1..nodes.len()).all(|at| !nodes[..at].contains(&nodes[at]))
 }
 
-/// The nodes of each partition, as they are kept in a data directory: `1,2,3 2,3,1 3,1,2`.
+/// Formats each partition's nodes as they are stored in the data directory: `1,2,3 2,3,1 3,1,2`.
 impl fmt::Display for Placement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, nodes) in self.replicas.iter().enumerate() {
@@ -146,7 +153,7 @@ impl fmt::Display for Placement {
     }
 }
 
-/// A leader and its term as one number that is greater for later terms.
+/// A leader and its term, packed into one number that is greater for later terms.
 #[derive(Clone, Copy)]
 struct Leadership(u64);
 
@@ -164,31 +171,32 @@ impl Leadership {
     }
 }
 
-/// Who holds and who leads each partition, as far as is known here.
+/// The replicas and the last known leader of each partition.
 #[derive(Debug)]
 pub struct Topology {
     placement: Arc<Placement>,
-    /// A [`Leadership`] each.
+    /// The packed [`Leadership`] of each partition.
     leaders: Vec<AtomicU64>,
-    /// Counts the changes of leaders.
+    /// A counter that increases whenever cached routes become invalid.
     epoch: AtomicU64,
 }
 
 impl Topology {
-    /// Nothing is known but the placement: each partition's first leader is the preferred one.
+    /// Creates a topology in which each partition is assumed to be led by its preferred leader, in
+    /// term 0.
     pub fn new(placement: Arc<Placement>) -> Topology {
         let first = |id| placement.preferred(id).map_or(0, |node| Leadership::new(node, Term(0)).0);
         let leaders = placement.partitions().map(|id| AtomicU64::new(first(id))).collect();
         Topology { placement, leaders, epoch: AtomicU64::new(0) }
     }
 
-    /// Partitions that these nodes lead, without copies.
+    /// Creates a topology with one unreplicated partition on each of the given nodes.
     pub fn of_leaders(nodes: impl IntoIterator<Item = NodeId>) -> Arc<Topology> {
         let replicas = nodes.into_iter().map(|node| vec![node]).collect();
         Arc::new(Topology::new(Arc::new(Placement::new(replicas))))
     }
 
-    /// A view of one's own, which knows what this one knows now.
+    /// Returns an independent copy of the current state.
     pub fn view(&self) -> Topology {
         let copy = |one: &AtomicU64| AtomicU64::new(one.load(Ordering::Acquire));
         Topology {
@@ -198,20 +206,20 @@ impl Topology {
         }
     }
 
-    /// Which nodes hold what.
+    /// Returns the placement.
     #[inline]
     pub fn placement(&self) -> &Arc<Placement> {
         &self.placement
     }
 
-    /// How often a leader has changed.
+    /// Returns the epoch, which increases with every leader change.
     #[inline]
     pub fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::Acquire)
     }
 
-    /// Routes that were looked up are to be looked up again.
-    pub fn note_change(&self) {
+    /// Increments the epoch, which invalidates cached routes.
+    pub fn bump_epoch(&self) {
         self.epoch.fetch_add(1, Ordering::Release);
     }
 
@@ -221,38 +229,39 @@ impl Topology {
         Some(Leadership(leader.load(Ordering::Relaxed)))
     }
 
-    /// Who leads a partition, the preferred leader until another is heard of; none if there is no such
-    /// partition.
+    /// Returns a partition's last known leader, initially the preferred one. Returns `None` if the
+    /// partition does not exist.
     #[inline]
     pub fn leader(&self, partition: PartitionId) -> Option<NodeId> {
         self.leadership(partition).map(Leadership::node)
     }
 
-    /// The term in which it leads.
+    /// Returns the term of a partition's last known leader.
     pub fn term(&self, partition: PartitionId) -> Term {
         self.leadership(partition).map_or(Term(0), Leadership::term)
     }
 
-    /// Both, as of one moment.
+    /// Returns a partition's leader and term, read atomically.
     pub fn leader_and_term(&self, partition: PartitionId) -> Option<(NodeId, Term)> {
         self.leadership(partition).map(|leadership| (leadership.node(), leadership.term()))
     }
 
-    /// Learns who leads a partition in a term. False if that is no news: the term is not later than
-    /// the one that is known.
+    /// Records a partition's leader in a term. Returns false and changes nothing unless the term is
+    /// later than the known one.
     pub fn learn(&self, partition: PartitionId, node: NodeId, term: Term) -> bool {
         let Some(leader) = self.leaders.get(partition.index()) else { return false };
         if Leadership(leader.load(Ordering::Relaxed)).term() >= term {
             return false;
         }
-        let news = Leadership::new(node, term).0;
-        let before = Leadership(leader.fetch_max(news, Ordering::Relaxed));
-        let is_news = before.term() < term;
-        if is_news {
-            // After the news itself: what sees the new epoch finds the new leader.
-            self.note_change();
+        let announced = Leadership::new(node, term).0;
+        let before = Leadership(leader.fetch_max(announced, Ordering::Relaxed));
+        let is_newer = before.term() < term;
+        if is_newer {
+            // Increment the epoch last, so that a thread that sees the new epoch also sees the new
+            // leader.
+            self.bump_epoch();
         }
-        is_news
+        is_newer
     }
 }
 
@@ -267,14 +276,14 @@ mod tests {
     }
 
     #[test]
-    fn a_placement_is_what_its_text_says() {
+    fn placement_parses_and_formats() {
         let placement = placement();
         assert_eq!(placement.to_string(), "1,2,3 2,3,1 3");
         assert_eq!(placement.replicas(P), [NodeId(2), NodeId(3), NodeId(1)]);
         assert_eq!(placement.preferred(P), Some(NodeId(2)));
         assert!(placement.is_replicated(P) && !placement.is_replicated(PartitionId(2)));
-        assert_eq!(placement.over_buckets(NodeId(3), 2), [Some(0), Some(1), Some(0)]);
-        assert_eq!(placement.over_buckets(NodeId(1), 2), [Some(0), Some(0), None]);
+        assert_eq!(placement.assign_to_buckets(NodeId(3), 2), [Some(0), Some(1), Some(0)]);
+        assert_eq!(placement.assign_to_buckets(NodeId(1), 2), [Some(0), Some(0), None]);
         let held: Vec<u16> = placement.held_by(NodeId(2)).map(|id| id.0).collect();
         assert_eq!(held, [0, 1]);
         assert_eq!((placement.len(), placement.replicas(PartitionId(3))), (3, &[][..]));
@@ -286,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_placement_must_have_is_checked() {
+    fn check_rejects_mismatched_placement() {
         let check = |text: &str| {
             Placement::parse(text).unwrap().check(&placement(), |node| (1..=4).contains(&node.0))
         };
@@ -302,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_later_term_is_news() {
+    fn only_later_term_changes_leader() {
         let topology = Topology::new(Arc::new(placement()));
         assert_eq!((topology.leader(P), topology.term(P)), (Some(NodeId(2)), Term(0)));
         assert!(topology.learn(P, NodeId(1), Term(4)));
@@ -315,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_view_hears_news_for_itself() {
+    fn view_is_updated_independently() {
         let topology = Topology::new(Arc::new(placement()));
         topology.learn(P, NodeId(3), Term(1));
         let view = topology.view();

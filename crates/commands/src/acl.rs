@@ -1,19 +1,20 @@
-//! The rows of `ACL`, and which words of a request are secret. `quorate_acl` has what the commands mean.
+//! Command specs for `ACL`, and the redaction of passwords in requests. `quorate_acl` implements
+//! the commands.
 
 use super::argv::Argv;
-use super::client::{Client, Then};
-use super::facts::Facts;
+use super::client::{Client, SessionAction};
 use super::reply::Reply;
 use super::spec::{ADMIN, CommandGroup, Doc, LOADING, NO_KEYS, NOSCRIPT, Run, STALE, Spec};
+use super::stats::NodeStats;
 
-/// A command that needs the users.
+/// A command that needs access to the cluster's users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AclCommand {
     /// `AUTH`.
     Auth,
-    /// `HELLO`, which may log in too.
+    /// `HELLO`, which can also authenticate.
     Hello,
-    /// It only tells something.
+    /// A read-only `ACL` subcommand.
     Query(AclQuery),
     /// `ACL GENPASS`.
     GeneratePassword,
@@ -29,7 +30,7 @@ pub enum AclCommand {
     Save,
 }
 
-/// What is told.
+/// The read-only `ACL` subcommands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AclQuery {
     /// `ACL CAT`.
@@ -97,8 +98,9 @@ const ACL: &[Spec] = &[
 ];
 
 impl AclCommand {
-    /// Whether it takes so many words. If not, that is answered.
-    pub fn admits(self, argv: Argv<'_>, reply: &mut Reply<'_>) -> bool {
+    /// Returns whether the command accepts this number of arguments. Writes an error reply if it
+    /// does not.
+    pub fn check_arity(self, argv: Argv<'_>, reply: &mut Reply<'_>) -> bool {
         match self {
             _ if argv.len() <= 3 => return true,
             AclCommand::Auth => reply.error(super::SYNTAX),
@@ -113,8 +115,9 @@ impl AclCommand {
     }
 }
 
-/// How many of a request's words may be kept or shown. A password may be among the others.
-pub fn public_words(argv: Argv<'_>) -> usize {
+/// Returns the number of leading arguments, including the command name, that are safe to log or
+/// display. The remaining arguments may contain a password.
+pub fn public_arg_count(argv: Argv<'_>) -> usize {
     let is = |at: usize, word: &str| argv.get(at).eq_ignore_ascii_case(word.as_bytes());
     let behind = |words: &[&str]| (1..argv.len()).find(|at| words.iter().any(|word| is(*at, word)));
     let last = match () {
@@ -127,12 +130,12 @@ pub fn public_words(argv: Argv<'_>) -> usize {
     last.map_or(argv.len(), |last| argv.len().min(last + 1))
 }
 
-fn whoami(client: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn whoami(client: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     reply.bulk(client.user_name());
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn help(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     super::help("ACL", ACL, reply);
-    Then::Continue
+    SessionAction::Continue
 }

@@ -1,14 +1,14 @@
-//! Commands for operators: a node's clock, its memory, what its clients do.
+//! Operator commands, such as `TIME`, `MEMORY`, `MONITOR`, `DEBUG` and `WAIT`.
 
 use super::argv::{Argv, ArgvBuf};
-use super::client::{Client, Then};
-use super::facts::Facts;
-use super::node_query::{NodeQuery, Question, Show};
+use super::client::{Client, SessionAction};
+use super::node_query::{NodeQuery, NodeReplyFormat, WorkerRequest};
 use super::reply::Reply;
 use super::spec::{
     ADMIN, ADMINISTRATION, CONNECTION, CommandGroup, Doc, FAST, Keys, LOADING, NO_KEYS, NOSCRIPT,
     READONLY, Run, STALE, Spec, Split, data,
 };
+use super::stats::NodeStats;
 use super::{Call, NOT_AN_INTEGER, SYNTAX};
 use quorate_store::number::parse_int;
 
@@ -53,21 +53,31 @@ const MEMORY: &[Spec] = &[
         doc: doc("4.0.0", "Tells what memory a key and its value take.", "key [SAMPLES count]") },
 ];
 
-fn lastsave(_: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn lastsave(
+    _: &mut Client,
+    facts: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     reply.int((facts.started_at.0 / 1000) as i64);
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn time(client: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn time(client: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     reply.array(2);
     reply.bulk_int((client.micros / 1_000_000) as i64);
     reply.bulk_int((client.micros % 1_000_000) as i64);
-    Then::Continue
+    SessionAction::Continue
 }
 
-/// An acknowledged write is on a majority already, its leader among them: waiting adds nothing that
-/// a client could be told of, so the answer comes at once.
-fn wait(client: &mut Client, facts: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+/// Implements `WAIT`, which never blocks. An acknowledged write is already on its quorum, including
+/// the leader, so waiting could not improve the reported guarantee.
+fn wait(
+    client: &mut Client,
+    facts: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     match (parse_int(argv.get(1)), timeout(argv.get(2))) {
         (None, _) => reply.error(NOT_AN_INTEGER),
         (_, Err(error)) => reply.error(error),
@@ -75,7 +85,7 @@ fn wait(client: &mut Client, facts: &Facts, argv: Argv<'_>, reply: &mut Reply<'_
             reply.int(client.written.guarantee(client.table, facts).followers.into());
         }
     }
-    Then::Continue
+    SessionAction::Continue
 }
 
 fn timeout(word: &[u8]) -> Result<(), &'static str> {
@@ -86,9 +96,15 @@ fn timeout(word: &[u8]) -> Result<(), &'static str> {
     }
 }
 
-/// What is synced before it is acknowledged is on the disks of a majority: on one, and on half of
-/// the others. Nothing else is certain at any one moment.
-fn wait_aof(client: &mut Client, facts: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+/// Implements `WAITAOF`. A write that is synced before its acknowledgement is on the disks of a
+/// majority. One of these disks is reported as local, and the rest as replicas. For other writes no
+/// disk is guaranteed, so both counts are 0.
+fn wait_aof(
+    client: &mut Client,
+    facts: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     let guarantee = client.written.guarantee(client.table, facts);
     let asked = [parse_int(argv.get(1)), parse_int(argv.get(2))];
     match (asked, timeout(argv.get(3))) {
@@ -107,18 +123,19 @@ fn wait_aof(client: &mut Client, facts: &Facts, argv: Argv<'_>, reply: &mut Repl
             reply.int(if guarantee.is_synced { guarantee.followers.into() } else { 0 });
         }
     }
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn monitor(_: &Client, _: &Facts, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
+fn monitor(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
     Some(NodeQuery::Monitor)
 }
 
-/// The longest that `DEBUG SLEEP` sleeps, in seconds.
+/// The maximum duration of `DEBUG SLEEP`, in seconds.
 const SLEEP_SECONDS_MAX: f64 = 3600.0;
 
-/// Redis's `DEBUG` looks at its own words, and so at what was queued only inside `EXEC`.
-fn debug(_: &Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<NodeQuery> {
+/// Implements `DEBUG`. As in Redis, the handler parses its own subcommands, so errors in a queued
+/// `DEBUG` surface only during `EXEC`.
+fn debug(_: &Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<NodeQuery> {
     let (name, value) = (argv.get(1), argv.get(2));
     let is = |word: &str, len| name.eq_ignore_ascii_case(word.as_bytes()) && argv.len() == len;
     match () {
@@ -128,7 +145,12 @@ fn debug(_: &Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Option
             None => reply.error("ERR value is not a valid float or out of range"),
         },
         () if is("set-active-expire", 3) => match parse_int(value) {
-            Some(on) => return Some(NodeQuery::Ask(Question::Expire(on != 0), Show::Ok)),
+            Some(on) => {
+                return Some(NodeQuery::Broadcast(
+                    WorkerRequest::SetActiveExpiry(on != 0),
+                    NodeReplyFormat::Ok,
+                ));
+            }
             None => reply.error(NOT_AN_INTEGER),
         },
         () => super::wrong_subcommand("debug", name, reply),
@@ -157,7 +179,7 @@ fn debug_help(reply: &mut Reply<'_>) {
 
 fn memory_usage(call: &mut Call<'_>) {
     let args = call.args;
-    // A string is one piece: there is nothing to take samples of.
+    // `SAMPLES` is validated but ignored: an item's size is known without sampling.
     for at in (2..args.len()).step_by(2) {
         let samples = args.get(at).eq_ignore_ascii_case(b"samples") && at + 1 < args.len();
         match parse_int(args.get(at + 1)) {
@@ -174,14 +196,14 @@ fn memory_usage(call: &mut Call<'_>) {
     }
 }
 
-/// What a key takes in its table, beside its item.
+/// The per-key overhead of a table in bytes, in addition to the item itself.
 const SLOT_BYTES: usize = 8;
 
-fn memory_stats(_: &Client, _: &Facts, argv: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Look(show_memory_stats, argv.from(0).collect::<ArgvBuf>()))
+fn memory_stats(_: &Client, _: &NodeStats, argv: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
+    Some(NodeQuery::Collect(show_memory_stats, argv.from(0).collect::<ArgvBuf>()))
 }
 
-fn show_memory_stats(facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) {
+fn show_memory_stats(facts: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
     let keys: u64 = facts.tables.iter().map(|table| table.keys).sum();
     let figures = [
         ("peak.allocated", facts.memory_peak),
@@ -197,11 +219,16 @@ fn show_memory_stats(facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) {
     }
 }
 
-fn memory_doctor(_: &Client, _: &Facts, argv: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Look(show_memory_doctor, argv.from(0).collect::<ArgvBuf>()))
+fn memory_doctor(
+    _: &Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    _: &mut Reply<'_>,
+) -> Option<NodeQuery> {
+    Some(NodeQuery::Collect(show_memory_doctor, argv.from(0).collect::<ArgvBuf>()))
 }
 
-fn show_memory_doctor(facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) {
+fn show_memory_doctor(facts: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
     let keys: u64 = facts.tables.iter().map(|table| table.keys).sum();
     let (now, peak, max) =
         (facts.memory_tables, facts.memory_peak, facts.settings.number("maxmemory"));
@@ -215,17 +242,22 @@ fn show_memory_doctor(facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) {
     reply.verbatim("txt", text.as_bytes());
 }
 
-fn malloc_stats(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn malloc_stats(
+    _: &mut Client,
+    _: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     reply.verbatim("txt", b"Stats not supported for the current allocator");
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn purge(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn purge(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     reply.ok();
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn memory_help(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn memory_help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     super::help("MEMORY", MEMORY, reply);
-    Then::Continue
+    SessionAction::Continue
 }

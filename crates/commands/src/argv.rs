@@ -1,17 +1,17 @@
-//! A request as the client sent it: the command's name and its arguments.
+//! The arguments of a client request, starting with the command name.
 
-/// Where a word lies, counted from the request's first byte.
+/// The byte range of one argument, relative to the start of the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// Its first byte.
+    /// The offset of the first byte.
     pub start: u32,
-    /// The byte after its last one.
+    /// The offset just past the last byte.
     pub end: u32,
 }
 
-/// The words of one request, borrowed from the buffer it was read into.
+/// The arguments of one request, borrowed from the read buffer.
 ///
-/// Copying it copies two slices; the words themselves stay where the socket put them until an
+/// Copying an `Argv` copies only two slices. The argument bytes stay in the read buffer until an
 /// operation is pushed onto a batch.
 #[derive(Clone, Copy, Debug)]
 pub struct Argv<'a> {
@@ -20,25 +20,26 @@ pub struct Argv<'a> {
 }
 
 impl<'a> Argv<'a> {
-    /// Argv that lie at `spans` of `bytes`.
+    /// Creates a view of the arguments at `spans` within `bytes`.
     #[inline]
     pub fn new(bytes: &'a [u8], spans: &'a [Span]) -> Argv<'a> {
         Argv { bytes, spans }
     }
 
-    /// How many words there are, the command's name included: Redis's `argc`.
+    /// Returns the number of arguments, including the command name (Redis's `argc`).
     #[inline]
     pub fn len(&self) -> usize {
         self.spans.len()
     }
 
-    /// Whether there are none. A parser never yields such a request.
+    /// Returns whether there are no arguments. The parser never produces an empty request.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.spans.is_empty()
     }
 
-    /// The word at `index`, the command's name at 0; empty past the last one.
+    /// Returns the argument at `index`, or an empty slice if `index` is out of range. Index 0 is
+    /// the command name.
     #[inline(always)]
     pub fn get(&self, index: usize) -> &'a [u8] {
         match self.spans.get(index) {
@@ -47,13 +48,13 @@ impl<'a> Argv<'a> {
         }
     }
 
-    /// The command's name.
+    /// Returns the command name.
     #[inline]
     pub fn name(&self) -> &'a [u8] {
         self.get(0)
     }
 
-    /// The words from `first` on: `from(1)` are the arguments.
+    /// Iterates over the arguments from index `first` onwards. `from(1)` skips the command name.
     #[inline]
     pub fn from(&self, first: usize) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let bytes = self.bytes;
@@ -61,24 +62,26 @@ impl<'a> Argv<'a> {
         spans.iter().map(move |span| &bytes[span.start as usize..span.end as usize])
     }
 
-    /// The words from `first` on as a request of their own, with the same positions in the buffer.
+    /// Returns the arguments from index `first` onwards as a separate request that shares the
+    /// buffer.
     pub fn tail(&self, first: usize) -> Argv<'a> {
         Argv { bytes: self.bytes, spans: self.spans.get(first..).unwrap_or_default() }
     }
 
-    /// Some of the words as a request of their own.
+    /// Returns a range of arguments as a separate request, which is empty if the range is out of
+    /// bounds.
     pub fn part(&self, words: std::ops::Range<usize>) -> Argv<'a> {
         Argv { bytes: self.bytes, spans: self.spans.get(words).unwrap_or_default() }
     }
 
-    /// Bytes of all words together.
+    /// Returns the total length of all arguments in bytes.
     #[inline]
     pub fn bytes(&self) -> usize {
         self.spans.iter().map(|span| (span.end - span.start) as usize).sum()
     }
 }
 
-/// Owned words, for callers that build a request instead of reading one.
+/// An owned [`Argv`], for callers that build a request instead of parsing one.
 #[derive(Clone, Debug, Default)]
 pub struct ArgvBuf {
     bytes: Vec<u8>,
@@ -86,20 +89,20 @@ pub struct ArgvBuf {
 }
 
 impl ArgvBuf {
-    /// Forgets the words and keeps the buffers.
+    /// Removes all arguments and keeps the allocations.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.spans.clear();
     }
 
-    /// Appends a word.
+    /// Appends an argument.
     pub fn push(&mut self, word: &[u8]) {
         let start = self.bytes.len() as u32;
         self.bytes.extend_from_slice(word);
         self.spans.push(Span { start, end: self.bytes.len() as u32 });
     }
 
-    /// The words, borrowed.
+    /// Returns a borrowed view of the arguments.
     pub fn argv(&self) -> Argv<'_> {
         Argv::new(&self.bytes, &self.spans)
     }

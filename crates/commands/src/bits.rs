@@ -1,7 +1,8 @@
-//! Commands on strings as arrays of bits. Bit 0 is the highest of the first byte.
+//! Bitmap commands, which treat a string as an array of bits. Bit 0 is the most significant bit of
+//! the first byte.
 
 use super::spec::{
-    CommandGroup, DENYOOM, Doc, FAST, GOES_THROUGH, KEY, Keys, READONLY, STRETCHES, Spec, Split,
+    CommandGroup, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, Keys, READONLY, SCANS_VALUES, Spec, Split,
     WRITE, data,
 };
 use super::{Call, NOT_AN_INTEGER, SYNTAX, VALUE_BYTES_MAX, WRONG_TYPE};
@@ -19,25 +20,25 @@ const fn doc(
     Doc { group: CommandGroup::Bitmap, since, complexity, summary, syntax }
 }
 
-/// The keys of `BITOP`: all words behind the operation.
-const BEHIND_OPERATION: Keys = Keys { first: 2, last: -1, step: 1 };
+/// The keys of `BITOP`: all arguments after the operation name.
+const BITOP_KEYS: Keys = Keys { first: 2, last: -1, step: 1 };
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "bitcount", arity: -2, flags: READONLY | GOES_THROUGH, keys: KEY, run: data(23, bitcount, Split::Single),
+    Spec { name: "bitcount", arity: -2, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(23, bitcount, Split::Single),
         doc: doc("2.6.0", "O(N) with N the length counted", "Counts the bits that are set in a string or a part of it.", "key [start end [BYTE | BIT]]") },
-    Spec { name: "bitfield", arity: -2, flags: WRITE | DENYOOM | STRETCHES, keys: KEY, run: data(24, bitfield, Split::Single),
+    Spec { name: "bitfield", arity: -2, flags: WRITE | DENYOOM | GROWS_VALUES, keys: KEY, run: data(24, bitfield, Split::Single),
         doc: doc("3.2.0", "O(N) with N the number of subcommands", "Reads and writes integers of any width anywhere in a string.",
             "key [GET encoding offset | [OVERFLOW WRAP | SAT | FAIL] SET encoding offset value | INCRBY encoding offset increment ...]") },
     Spec { name: "bitfield_ro", arity: -2, flags: READONLY | FAST, keys: KEY, run: data(25, bitfield_ro, Split::Single),
         doc: doc("6.0.0", "O(N) with N the number of subcommands", "Reads integers of any width anywhere in a string.", "key [GET encoding offset ...]") },
-    Spec { name: "bitop", arity: -4, flags: WRITE | DENYOOM | STRETCHES | GOES_THROUGH, keys: BEHIND_OPERATION, run: data(26, bitop, Split::Gather),
+    Spec { name: "bitop", arity: -4, flags: WRITE | DENYOOM | GROWS_VALUES | SCANS_VALUES, keys: BITOP_KEYS, run: data(26, bitop, Split::Gather),
         doc: doc("2.6.0", "O(N) with N the length of the strings", "Combines strings bit by bit and stores the result.", "AND | OR | XOR | NOT destkey key [key ...]") },
-    Spec { name: "bitpos", arity: -3, flags: READONLY | GOES_THROUGH, keys: KEY, run: data(27, bitpos, Split::Single),
+    Spec { name: "bitpos", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(27, bitpos, Split::Single),
         doc: doc("2.8.7", "O(N) with N the length searched", "Finds the first bit that is set, or clear.", "key bit [start [end [BYTE | BIT]]]") },
     Spec { name: "getbit", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(28, getbit, Split::Single),
         doc: doc("2.2.0", "O(1)", "Reads one bit of a string.", "key offset") },
-    Spec { name: "setbit", arity: 4, flags: WRITE | DENYOOM | STRETCHES, keys: KEY, run: data(29, setbit, Split::Single),
+    Spec { name: "setbit", arity: 4, flags: WRITE | DENYOOM | GROWS_VALUES, keys: KEY, run: data(29, setbit, Split::Single),
         doc: doc("2.2.0", "O(1)", "Sets or clears one bit of a string, filling up with zero bytes.", "key offset value") },
 ];
 
@@ -46,7 +47,8 @@ const BAD_BIT: &str = "ERR bit is not an integer or out of range";
 const BAD_TYPE: &str = "ERR Invalid bitfield type. Use something like i16 u8. \
                         Note that u64 is not supported but i64 is.";
 
-/// A bit's number. With a width, `#3` is the fourth integer of that width.
+/// Parses a bit offset. If `width` is given, `#3` means the offset of the fourth integer of that
+/// width.
 fn offset(word: &[u8], width: Option<u32>) -> Option<u64> {
     let (number, unit) = match (word, width) {
         ([b'#', number @ ..], Some(width)) => (number, i64::from(width)),
@@ -76,14 +78,15 @@ fn getbit(call: &mut Call<'_>) {
     call.reply.int(i64::from(set));
 }
 
-/// How long `SETBIT` or `BITFIELD` makes its key's value at least; 0 if that is not to be.
-pub(super) fn reach(args: Args<'_>) -> usize {
+/// Returns the minimum length in bytes of the value after this `SETBIT` or `BITFIELD`. Returns 0 if
+/// the arguments are invalid or contain no write.
+pub(super) fn required_len(args: Args<'_>) -> usize {
     if args.len() == 3
         && let Some(bit) = offset(args.get(1), None)
     {
         return (bit / 8) as usize + 1;
     }
-    fields(args).map_or(0, |fields| reach_of(&fields))
+    fields(args).map_or(0, |fields| required_len_of(&fields))
 }
 
 fn setbit(call: &mut Call<'_>) {
@@ -96,7 +99,7 @@ fn setbit(call: &mut Call<'_>) {
     let Some(held) = call.string_len() else { return };
     let length = held.max((bit / 8) as usize + 1);
     let key = call.args.get(0);
-    // A bit that is what it was is no change to those who watch the key.
+    // Skip the write if the bit is unchanged, so that `WATCH` does not see a modification.
     if length == held
         && let Some(Value::Encoded(_, value)) = call.get().map(|item| item.value())
         && bit_of(value, bit) == set
@@ -110,7 +113,7 @@ fn setbit(call: &mut Call<'_>) {
     call.reply.int(i64::from(before));
 }
 
-/// Whether positions count bits rather than bytes; nothing if the word says neither.
+/// Parses the unit of a range: `true` for `BIT`, `false` for `BYTE`, and `None` otherwise.
 fn counts_bits(word: &[u8]) -> Option<bool> {
     match () {
         () if word.eq_ignore_ascii_case(b"bit") => Some(true),
@@ -119,8 +122,9 @@ fn counts_bits(word: &[u8]) -> Option<bool> {
     }
 }
 
-/// The bits from `start` to `end` (both included, negative ones counted from the end) of `length`
-/// bytes, as a half-open range.
+/// Converts the inclusive range from `start` to `end` into a half-open range of bit offsets within
+/// a string of `length` bytes. Negative positions count from the end. Positions are in bits if
+/// `bits` is set, and otherwise in bytes.
 fn bits_between(length: usize, start: i64, end: i64, bits: bool) -> std::ops::Range<u64> {
     let (total, unit) = if bits { (length as i64 * 8, 1) } else { (length as i64, 8) };
     let from_start = |at: i64| if at < 0 { at.saturating_add(total).max(0) } else { at };
@@ -128,8 +132,8 @@ fn bits_between(length: usize, start: i64, end: i64, bits: bool) -> std::ops::Ra
     if start > end { 0..0 } else { start as u64 * unit..(end as u64 + 1) * unit }
 }
 
-/// Bytes of the value with the bits outside of `range` replaced by those of `filler`, and the
-/// first byte's place.
+/// Iterates over the bytes that overlap the bit range `range`, each with its index. Bits outside
+/// the range are taken from `filler`.
 fn masked(
     value: &[u8],
     range: std::ops::Range<u64>,
@@ -188,7 +192,7 @@ fn bitpos(call: &mut Call<'_>) {
         Some(_) => return call.reply.error("ERR The bit argument must be 1 or 0."),
         None => return call.reply.error(NOT_AN_INTEGER),
     };
-    // An absent key is an endless row of zeros.
+    // A missing key counts as an infinite sequence of zeros.
     let Some(item) = call.tables.get(call.table, call.hash, args.get(0)) else {
         return call.reply.int(if set { -1 } else { 0 });
     };
@@ -211,21 +215,21 @@ fn bitpos(call: &mut Call<'_>) {
         return call.reply.int(-1);
     }
     let end_given = args.len() > 3;
-    // Bits outside are made such as are not looked for.
-    let dull = if set { 0x00 } else { 0xff };
-    let found = masked(value, range, dull).find(|(_, byte)| *byte != dull);
+    // Fill the bits outside the range with the opposite of the searched bit.
+    let filler = if set { 0x00 } else { 0xff };
+    let found = masked(value, range, filler).find(|(_, byte)| *byte != filler);
     let position = match found {
-        Some((at, byte)) => at as i64 * 8 + i64::from((byte ^ dull).leading_zeros()),
-        // Behind an open end there are zeros.
+        Some((at, byte)) => at as i64 * 8 + i64::from((byte ^ filler).leading_zeros()),
+        // Without an explicit end, the string counts as padded with zeros.
         None if !set && !end_given => value.len() as i64 * 8,
         None => -1,
     };
     call.reply.int(position);
 }
 
-/// The ways to combine strings.
+/// The bitwise operation of `BITOP`.
 #[derive(Clone, Copy, PartialEq)]
-enum Combine {
+enum BitOperation {
     And,
     Or,
     Xor,
@@ -236,17 +240,17 @@ fn bitop(call: &mut Call<'_>) {
     let args = call.args;
     let is = |name: &[u8]| args.get(0).eq_ignore_ascii_case(name);
     let combine = match () {
-        () if is(b"and") => Combine::And,
-        () if is(b"or") => Combine::Or,
-        () if is(b"xor") => Combine::Xor,
-        () if is(b"not") => Combine::Not,
+        () if is(b"and") => BitOperation::And,
+        () if is(b"or") => BitOperation::Or,
+        () if is(b"xor") => BitOperation::Xor,
+        () if is(b"not") => BitOperation::Not,
         () => return call.reply.error(SYNTAX),
     };
-    if combine == Combine::Not && args.len() != 3 {
+    if combine == BitOperation::Not && args.len() != 3 {
         return call.reply.error("ERR BITOP NOT must be called with a single source key.");
     }
     let mut result: Vec<u8> = Vec::new();
-    // For AND, the bytes from here on are zero in some source.
+    // The length of the shortest source. AND yields zeros from this offset onwards.
     let mut shortest = usize::MAX;
     for (index, count) in call.distinct_keys(2..args.len()) {
         let hash = call.tables.hasher().hash(args.get(index));
@@ -256,7 +260,7 @@ fn bitop(call: &mut Call<'_>) {
         };
         shortest = shortest.min(value.len());
         // An even number of copies cancels out, and only contributes its length.
-        if combine == Combine::Xor && count.is_multiple_of(2) {
+        if combine == BitOperation::Xor && count.is_multiple_of(2) {
             result.resize(result.len().max(value.len()), 0);
             continue;
         }
@@ -264,21 +268,21 @@ fn bitop(call: &mut Call<'_>) {
             result.extend_from_slice(value);
             continue;
         }
-        // The shorter one goes on in zeros.
+        // Pad the result with zeros to the length of the longest source.
         if result.len() < value.len() {
             result.resize(value.len(), 0);
         }
         let pairs = result.iter_mut().zip(value);
         match combine {
-            Combine::And => pairs.for_each(|(byte, other)| *byte &= other),
-            Combine::Or => pairs.for_each(|(byte, other)| *byte |= other),
-            Combine::Xor | Combine::Not => pairs.for_each(|(byte, other)| *byte ^= other),
+            BitOperation::And => pairs.for_each(|(byte, other)| *byte &= other),
+            BitOperation::Or => pairs.for_each(|(byte, other)| *byte |= other),
+            BitOperation::Xor | BitOperation::Not => pairs.for_each(|(byte, other)| *byte ^= other),
         }
     }
-    if combine == Combine::And {
+    if combine == BitOperation::And {
         result.iter_mut().skip(shortest).for_each(|byte| *byte = 0);
     }
-    if combine == Combine::Not {
+    if combine == BitOperation::Not {
         result.iter_mut().for_each(|byte| *byte = !*byte);
     }
     let destination = args.get(1);
@@ -293,22 +297,22 @@ fn bitop(call: &mut Call<'_>) {
     call.reply.count(result.len());
 }
 
-/// An integer's width, up to 64 bits if it has a sign, to 63 if it has none.
+/// The integer type of a `BITFIELD` field: signed with up to 64 bits, or unsigned with up to 63.
 #[derive(Clone, Copy)]
-struct Width {
+struct BitfieldType {
     signed: bool,
     bits: u32,
 }
 
-impl Width {
-    fn parse(word: &[u8]) -> Option<Width> {
+impl BitfieldType {
+    fn parse(word: &[u8]) -> Option<BitfieldType> {
         let (signed, bits) = match word {
             [b'i', bits @ ..] => (true, bits),
             [b'u', bits @ ..] => (false, bits),
             _ => return None,
         };
         let bits = u32::try_from(parse_int(bits)?).ok()?;
-        (1..=if signed { 64 } else { 63 }).contains(&bits).then_some(Width { signed, bits })
+        (1..=if signed { 64 } else { 63 }).contains(&bits).then_some(BitfieldType { signed, bits })
     }
 
     fn min(self) -> i128 {
@@ -319,7 +323,7 @@ impl Width {
         if self.signed { (1 << (self.bits - 1)) - 1 } else { (1 << self.bits) - 1 }
     }
 
-    /// The integer at a bit.
+    /// Reads the integer at bit offset `at`.
     fn read(self, value: &[u8], at: u64) -> i64 {
         let mut number = 0u64;
         for bit in at..at + u64::from(self.bits) {
@@ -335,7 +339,8 @@ impl Width {
         }
     }
 
-    /// The number as the width holds it, or nothing if it does not fit and is to fail then.
+    /// Fits `number` into this type by wrapping or saturating. Returns `None` if the number is out
+    /// of range and the overflow mode is `FAIL`.
     fn fit(self, number: i128, overflow: Overflow) -> Option<i64> {
         if (self.min()..=self.max()).contains(&number) {
             return Some(number as i64);
@@ -350,7 +355,7 @@ impl Width {
     }
 }
 
-/// What becomes of a number that does not fit.
+/// The overflow mode of `BITFIELD`.
 #[derive(Clone, Copy, PartialEq)]
 enum Overflow {
     Wrap,
@@ -358,7 +363,7 @@ enum Overflow {
     Fail,
 }
 
-/// What a subcommand of `BITFIELD` does with the integer.
+/// The operation that a `BITFIELD` subcommand applies to its field.
 #[derive(Clone, Copy)]
 enum Action {
     Get,
@@ -366,7 +371,7 @@ enum Action {
     Add(i64, Overflow),
 }
 
-type BitfieldPart = (Width, u64, Action);
+type BitfieldPart = (BitfieldType, u64, Action);
 
 fn fields(args: Args<'_>) -> Result<Vec<BitfieldPart>, &'static str> {
     let mut fields = Vec::new();
@@ -391,7 +396,7 @@ fn fields(args: Args<'_>) -> Result<Vec<BitfieldPart>, &'static str> {
         if !(get && left >= 2 || (set || add) && left >= 3) {
             return Err(SYNTAX);
         }
-        let width = Width::parse(args.get(at + 1)).ok_or(BAD_TYPE)?;
+        let width = BitfieldType::parse(args.get(at + 1)).ok_or(BAD_TYPE)?;
         let bit = offset(args.get(at + 2), Some(width.bits)).ok_or(BAD_OFFSET)?;
         if get {
             fields.push((width, bit, Action::Get));
@@ -425,8 +430,8 @@ fn bitfield_ro(call: &mut Call<'_>) {
     }
 }
 
-/// The bytes up to the last bit that is written; 0 if none is.
-fn reach_of(fields: &[BitfieldPart]) -> usize {
+/// Returns the string length in bytes that the written fields need, or 0 if no field is written.
+fn required_len_of(fields: &[BitfieldPart]) -> usize {
     let writes = fields.iter().filter(|(.., action)| !matches!(action, Action::Get));
     let ends = writes.map(|(width, bit, _)| (bit + u64::from(width.bits)).div_ceil(8));
     ends.max().unwrap_or(0) as usize
@@ -437,13 +442,13 @@ fn bitfield(call: &mut Call<'_>) {
         Ok(fields) => fields,
         Err(error) => return call.reply.error(error),
     };
-    let reach = reach_of(&fields);
-    if reach == 0 {
+    let required_len = required_len_of(&fields);
+    if required_len == 0 {
         return bitfield_ro(call);
     }
     let Some(length) = call.string_len() else { return };
-    if length >= reach {
-        // Integers that are what they were are no change to those who watch the key.
+    if length >= required_len {
+        // Skip the write if no field changes, so that `WATCH` does not see a modification.
         let item = call.tables.get(call.table, call.hash, call.args.get(0));
         let value = item.and_then(|item| item.value().string().ok()).unwrap_or_default();
         let stays = |(width, bit, action): &BitfieldPart| {
@@ -466,7 +471,7 @@ fn bitfield(call: &mut Call<'_>) {
             return call.tables.set_encoding(call.table, call.hash, key, Encoding::Raw);
         }
     }
-    let length = length.max(reach);
+    let length = length.max(required_len);
     let value = call.tables.value_mut(call.table, call.hash, call.args.get(0), length);
     call.reply.array(fields.len());
     for (width, bit, action) in fields {
@@ -483,11 +488,11 @@ fn bitfield(call: &mut Call<'_>) {
 }
 
 impl Action {
-    /// What it makes of an integer; none if that has no room.
-    fn outcome(&self, width: Width, before: i64) -> Option<i64> {
+    /// Returns the field's value after this action, or `None` if it overflows in `FAIL` mode.
+    fn outcome(&self, width: BitfieldType, before: i64) -> Option<i64> {
         let (wanted, overflow) = match *self {
             Action::Get => return Some(before),
-            // An unsigned integer takes a negative number as its 64 bits.
+            // For an unsigned field, a negative number is reinterpreted as a `u64`.
             Action::Set(number, overflow) if !width.signed => (i128::from(number as u64), overflow),
             Action::Set(number, overflow) => (i128::from(number), overflow),
             Action::Add(number, overflow) => (i128::from(before) + i128::from(number), overflow),

@@ -7,7 +7,7 @@
 //! Queues only decide who goes next. Every reply comes from one atomic [`Attempt`], so a stale or lost
 //! notification can cost fairness but never linearizability. For `BLPOP a b c 1`:
 //!
-//! | [`QueueStanding`] on a, b, c | Action |
+//! | [`QueueState`] on a, b, c | Action |
 //! | --- | --- |
 //! | Told, any, any | Pop from `a`. |
 //! | Behind, any, any | Wait for the turn on `a`, or until the clients ahead have emptied it. |
@@ -27,38 +27,41 @@
 //! This module has no clock or socket: the Session reports timeouts.
 
 use super::argv::{Argv, ArgvBuf};
-use super::blocking::{Awaits, awaits, on_one_key};
-use super::plan::{PieceLayout, Placing, Plan, all_or_nothing, plan};
+use super::blocking::{BlockingArgs, on_one_key, parse_blocking_args};
+use super::plan::{Plan, ReplyLayout, RoutingContext, all_or_nothing, plan};
 use super::spec::Spec;
-use super::waits::{GUARD, KeyStatus, NOT_EMPTY, QueueStep, Wanted, push, read_want, received};
+use super::waits::{
+    GUARD, KeyStatus, NOT_EMPTY, QueueStep, WaitCondition, decode_condition, parse_wait_reply, push,
+};
 use quorate_base::ids::{NodeId, PartitionId};
-use quorate_batch::{Batch, OpHead, Part, Replies};
+use quorate_batch::{Batch, OpHead, OpResult, Replies};
 use quorate_store::waiters::Waiter;
-use quorate_txn::protocol::{Mode, Work};
+use quorate_txn::protocol::{Mode, TxnRequest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// Keys that a client can wait for at a time.
+/// The maximum number of keys that one call can block on.
 pub(crate) const AWAITED_KEYS_MAX: usize = 1 << 15;
 
 /// The number of keys whose queues are joined one partition at a time, at one round trip each. The
-/// remaining queues are joined together. A deadlock among those ends when a leader revokes an unused turn.
+/// remaining queues are joined together. A deadlock among the remaining queues ends when a leader
+/// revokes an unused turn.
 const ORDERED_KEYS_MAX: usize = 64;
 
 /// The position of the destination key in `BLMOVE` and `BRPOPLPUSH`.
 const DESTINATION_WORD: usize = 2;
 
-/// A command whose client waits.
+/// The state of one blocked command.
 #[derive(Debug)]
 pub struct BlockedCall {
     spec: &'static Spec,
     argv: ArgvBuf,
     waiter: Waiter,
-    /// How many elements it takes at most.
+    /// The maximum number of elements that the command consumes.
     elements: u32,
     keys: Vec<AwaitedKey>,
     kind: BlockingKind,
-    /// Whether it has been queued on all keys with nothing to take.
+    /// Whether the client has, at some point, been queued on all its keys while all were empty.
     has_slept: bool,
     /// Whether it has a single key, and a linearizable read during the call found that key empty.
     was_empty: bool,
@@ -69,14 +72,14 @@ pub struct BlockedCall {
     /// Whether the client stays out of the queue until the destination is available.
     awaits_destination: bool,
     deadline: CallDeadline,
-    /// The latest attempt.
+    /// The most recent attempt.
     attempt: Attempt,
 }
 
 /// How a command uses its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BlockingKind {
-    /// It pops from the first non-empty list or sorted set.
+    /// The command pops from the first non-empty list or sorted set.
     Pop,
     /// `XREAD` reads all streams and consumes nothing.
     Read,
@@ -108,101 +111,108 @@ enum Attempt {
     Probe,
 }
 
-/// One of its keys.
+/// A key that the call blocks on, and the client's state in the key's wait queue.
 #[derive(Debug)]
 struct AwaitedKey {
     /// The head of its guard operation.
     head: OpHead,
-    /// Which word of the command it is.
-    word: usize,
+    /// The index of the key among the command's arguments.
+    arg_index: usize,
     want: Vec<u8>,
-    /// Its place in the key's queue, once that is known.
+    /// The client's position in the key's queue, or 0 until the leader has assigned one.
     place: u64,
-    standing: QueueStanding,
+    state: QueueState,
     /// Whether a leader may have a queue entry that must be removed when the call ends.
     is_queued: bool,
 }
 
 impl AwaitedKey {
-    fn is_asked(&self) -> bool {
-        matches!(self.standing, QueueStanding::Asked { .. })
+    fn is_joining(&self) -> bool {
+        matches!(self.state, QueueState::Joining { .. })
     }
 
     /// Returns whether the client has no current report on the key.
     fn is_unknown(&self) -> bool {
-        self.is_asked() || self.standing == QueueStanding::Away
+        self.is_joining() || self.state == QueueState::Unqueued
     }
 }
 
-/// How a client stands with a leader.
+/// The client's state in the wait queue of one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum QueueStanding {
+enum QueueState {
     /// The client has to join the queue, or rejoin it.
-    Away,
+    Unqueued,
     /// The request to join is in flight. Notifications can overtake its reply.
-    Asked { is_told: bool, is_drained: bool },
+    Joining { has_turn: bool, is_drained: bool },
     /// The key was empty at the last report.
     Empty,
     /// The key is not empty, and other clients are ahead.
     Behind,
-    /// Its turn has come.
-    Told,
+    /// The client has the turn and may consume from the key.
+    HasTurn,
 }
 
-/// How the command itself is run.
+/// The plan for executing one attempt.
 #[derive(Debug)]
 pub enum Pop {
-    /// By one partition: the reply is that of the operation at this index.
+    /// A batch for a single partition, and the index of the operation that produces the client's
+    /// reply.
     One(PartitionId, Batch, usize),
-    /// By several.
-    Spread(Work, PieceLayout),
-    /// Not at all.
-    Refused(String),
+    /// A transaction, which may span several partitions.
+    Transaction(TxnRequest, ReplyLayout),
+    /// The command is rejected with this error.
+    Rejected(String),
 }
 
 impl BlockedCall {
-    /// The command of a client, if it is one that waits where it finds nothing, and for how many
-    /// milliseconds: 0 for ever. What is wrong with it, the command itself says.
+    /// Creates the state for a blocking command, and returns it with the timeout in milliseconds (0
+    /// means no timeout).
+    ///
+    /// Returns `None` if the command does not block or is invalid. The caller then runs it as an
+    /// ordinary command, which reports any error.
     pub fn new(
         spec: &'static Spec,
         argv: Argv<'_>,
-        place: &Placing<'_>,
+        place: &RoutingContext<'_>,
     ) -> Option<(BlockedCall, u64)> {
-        let Awaits { mut keys, elements, ms } = awaits(spec, argv)?;
-        let is_too_long = |(word, _): &(usize, Wanted)| argv.get(*word).len() > place.key_bytes_max;
+        let BlockingArgs { mut keys, elements, ms } = parse_blocking_args(spec, argv)?;
+        let is_too_long = |(arg_index, _): &(usize, WaitCondition)| {
+            argv.get(*arg_index).len() > place.key_bytes_max
+        };
         if keys.len() > AWAITED_KEYS_MAX || keys.iter().any(is_too_long) {
             return None;
         }
         let kind = match keys.first()?.1 {
-            Wanted::List | Wanted::SortedSet => BlockingKind::Pop,
-            Wanted::Next | Wanted::After(_) => BlockingKind::Read,
-            Wanted::Group(_) => BlockingKind::ReadGroup,
+            WaitCondition::List | WaitCondition::SortedSet => BlockingKind::Pop,
+            WaitCondition::Next | WaitCondition::After(_) => BlockingKind::Read,
+            WaitCondition::Group(_) => BlockingKind::ReadGroup,
         };
         if kind != BlockingKind::Read {
             // A client that names a key twice would queue behind itself.
             let mut seen = BTreeSet::new();
-            keys.retain(|(word, _)| seen.insert(argv.get(*word)));
+            keys.retain(|(arg_index, _)| seen.insert(argv.get(*arg_index)));
         }
         if kind == BlockingKind::ReadGroup {
-            // It collects the turns of all non-empty streams, so all clients need the same order.
-            keys.sort_by_key(|(word, _)| argv.get(*word));
+            // `XREADGROUP` collects the turns of all non-empty streams, so all clients must join in
+            // the same order to avoid deadlock.
+            keys.sort_by_key(|(arg_index, _)| argv.get(*arg_index));
         }
-        let head_of = |word: usize| {
-            let key = argv.get(word);
+        let head_of = |arg_index: usize| {
+            let key = argv.get(arg_index);
             let (partition, hash) = (place.partition_of(key), place.hasher.hash(key));
             OpHead { code: GUARD, partition, table: place.table, resp3: false, hash }
         };
         let destination = matches!(spec.name, "blmove" | "brpoplpush")
             .then(|| head_of(DESTINATION_WORD))
             .filter(|destination| destination.partition != head_of(1).partition);
-        let awaited = |(word, want): (usize, Wanted)| {
-            let (head, place, standing) = (head_of(word), 0, QueueStanding::Away);
-            AwaitedKey { head, word, want: want.bytes(), place, standing, is_queued: false }
+        let awaited = |(arg_index, want): (usize, WaitCondition)| {
+            let (head, place, state) = (head_of(arg_index), 0, QueueState::Unqueued);
+            AwaitedKey { head, arg_index, want: want.bytes(), place, state, is_queued: false }
         };
         let keys = keys.into_iter().map(awaited).collect();
         let argv = argv.from(0).collect();
-        let (node, arbiter, client, call, key) = (NodeId(0), 0, 0, 0, 0);
-        let waiter = Waiter { node, arbiter, client, call, key };
+        let (node, worker, client, call, key) = (NodeId(0), 0, 0, 0, 0);
+        let waiter = Waiter { node, worker, client, call, key };
         let call = BlockedCall {
             spec,
             argv,
@@ -221,45 +231,46 @@ impl BlockedCall {
         Some((call, ms))
     }
 
-    /// The client waits under this name from now on.
-    pub fn name(&mut self, waiter: Waiter) {
+    /// Sets the identity under which the client joins wait queues.
+    pub fn set_waiter(&mut self, waiter: Waiter) {
         self.waiter = waiter;
     }
 
-    /// Its row.
+    /// Returns the command's spec.
     pub fn spec(&self) -> &'static Spec {
         self.spec
     }
 
     fn push(&self, batch: &mut Batch, index: usize, step: QueueStep) {
-        let AwaitedKey { head, word, want, place, .. } = &self.keys[index];
+        let AwaitedKey { head, arg_index, want, place, .. } = &self.keys[index];
         let waiter = Waiter { key: index as u16, ..self.waiter };
-        push(batch, *head, self.argv.argv().get(*word), step, &waiter, (*place, want));
+        push(batch, *head, self.argv.argv().get(*arg_index), step, &waiter, (*place, want));
     }
 
     /// Returns the requests to join or rejoin queues that are due now, one batch per partition. Pass
-    /// each batch's replies to [`BlockedCall::hear`]. A partition has one request in flight at a time.
-    pub fn ask(&mut self) -> Vec<(PartitionId, Batch)> {
+    /// each batch's replies to [`BlockedCall::on_join_replies`]. A partition has one request in flight at a time.
+    pub fn join_requests(&mut self) -> Vec<(PartitionId, Batch)> {
         let mut batches: BTreeMap<PartitionId, Batch> = BTreeMap::new();
         let joins = self.next_to_join();
-        let asked = self.keys.iter().filter(|key| key.is_asked());
-        let in_flight: BTreeSet<PartitionId> = asked.map(|key| key.head.partition).collect();
+        let joining = self.keys.iter().filter(|key| key.is_joining());
+        let in_flight: BTreeSet<PartitionId> = joining.map(|key| key.head.partition).collect();
         for index in 0..self.usable_keys() {
             let key = &self.keys[index];
-            if key.standing == QueueStanding::Away
+            if key.state == QueueState::Unqueued
                 && (key.place != 0 || joins.contains(&index))
                 && !in_flight.contains(&key.head.partition)
             {
                 self.push(batches.entry(key.head.partition).or_default(), index, QueueStep::Wait);
                 let key = &mut self.keys[index];
-                key.standing = QueueStanding::Asked { is_told: false, is_drained: false };
+                key.state = QueueState::Joining { has_turn: false, is_drained: false };
                 key.is_queued = true;
             }
         }
         batches.into_iter().collect()
     }
 
-    /// Records that a request to join a queue is slow or has failed, or that an attempt was refused.
+    /// Records that a request to join a queue is slow or has failed, or that an attempt was
+    /// rejected.
     pub fn stall(&mut self) {
         self.is_stalled = self.kind == BlockingKind::Pop;
     }
@@ -279,11 +290,12 @@ impl BlockedCall {
         self.awaits_destination
     }
 
-    /// Returns the requests to leave the queues that a stalled client would only hold up.
+    /// Returns the requests to leave the queues in which a stalled client would only delay other
+    /// clients.
     pub fn release(&mut self) -> Vec<(PartitionId, Batch)> {
         self.is_stalled = self.is_stalled && self.keys.iter().any(AwaitedKey::is_unknown);
         let later = self.usable_keys()..self.keys.len();
-        let later: Vec<usize> = later.filter(|index| !self.keys[*index].is_asked()).collect();
+        let later: Vec<usize> = later.filter(|index| !self.keys[*index].is_joining()).collect();
         self.leave_keys(later)
     }
 
@@ -305,9 +317,9 @@ impl BlockedCall {
     fn next_to_join(&self) -> Range<usize> {
         let Some(first) = self.keys.iter().position(|key| key.place == 0) else { return 0..0 };
         let (joined, rest) = self.keys.split_at(first);
-        let may_pass = |key: &AwaitedKey| match key.standing {
-            QueueStanding::Empty => true,
-            QueueStanding::Told => self.kind == BlockingKind::ReadGroup,
+        let may_pass = |key: &AwaitedKey| match key.state {
+            QueueState::Empty => true,
+            QueueState::HasTurn => self.kind == BlockingKind::ReadGroup,
             _ => false,
         };
         let in_same_partition = |key: &&AwaitedKey| key.head.partition == rest[0].head.partition;
@@ -320,35 +332,41 @@ impl BlockedCall {
         first..first + count
     }
 
-    /// Takes the answers to what was asked of a partition.
+    /// Handles a partition's replies to the requests to join its queues.
     ///
     /// # Errors
-    /// What a leader says instead. Its partition is to be asked again.
-    pub fn hear(&mut self, partition: PartitionId, replies: &Replies) -> Result<(), Vec<u8>> {
+    ///
+    /// Returns the leader's error reply if a request failed. The caller must then retry the
+    /// request.
+    pub fn on_join_replies(
+        &mut self,
+        partition: PartitionId,
+        replies: &Replies,
+    ) -> Result<(), Vec<u8>> {
         let mut result = Ok(());
         let has_one_key = self.keys.len() == 1;
-        let asked =
-            self.keys.iter_mut().filter(|key| key.head.partition == partition && key.is_asked());
-        for (index, key) in asked.enumerate() {
+        let joining =
+            self.keys.iter_mut().filter(|key| key.head.partition == partition && key.is_joining());
+        for (index, key) in joining.enumerate() {
             let is_answered = index < replies.len();
-            let reply = match is_answered.then(|| replies.part(index)) {
-                Some(Part::Answered(reply)) => reply,
+            let reply = match is_answered.then(|| replies.result(index)) {
+                Some(OpResult::Answered(reply)) => reply,
                 _ => &[],
             };
-            let QueueStanding::Asked { is_told, is_drained } = key.standing else { continue };
-            match received(reply) {
+            let QueueState::Joining { has_turn, is_drained } = key.state else { continue };
+            match parse_wait_reply(reply) {
                 Some(received) => {
-                    (key.place, key.want) = (received.place, received.want);
+                    (key.place, key.want) = (received.position, received.condition);
                     self.was_empty |= has_one_key && received.status == KeyStatus::Empty;
-                    key.standing = match received.status {
-                        _ if is_told => QueueStanding::Told,
-                        KeyStatus::Told => QueueStanding::Told,
-                        KeyStatus::Behind if !is_drained => QueueStanding::Behind,
-                        _ => QueueStanding::Empty,
+                    key.state = match received.status {
+                        _ if has_turn => QueueState::HasTurn,
+                        KeyStatus::Woken => QueueState::HasTurn,
+                        KeyStatus::Behind if !is_drained => QueueState::Behind,
+                        _ => QueueState::Empty,
                     };
                 }
                 None => {
-                    key.standing = QueueStanding::Away;
+                    key.state = QueueState::Unqueued;
                     if !reply.is_empty() {
                         result = Err(reply.to_vec());
                     }
@@ -359,7 +377,7 @@ impl BlockedCall {
         result
     }
 
-    /// Whether it has a place in any queue, or had one.
+    /// Returns whether the client has ever been assigned a position in a queue.
     pub fn has_waited(&self) -> bool {
         self.keys.iter().any(|key| key.place != 0)
     }
@@ -367,39 +385,41 @@ impl BlockedCall {
     /// Handles a leader's notification: the client has the turn on a key, or the key was emptied.
     pub fn wake(&mut self, waiter: &Waiter) {
         let Some(key) = self.keys.get_mut(waiter.key_index()) else { return };
-        match (&mut key.standing, waiter.is_drained()) {
-            (QueueStanding::Asked { is_told, .. }, false) => *is_told = true,
-            (QueueStanding::Asked { is_drained, .. }, true) => *is_drained = true,
-            (QueueStanding::Empty | QueueStanding::Behind, false) => {
-                key.standing = QueueStanding::Told;
+        match (&mut key.state, waiter.is_drained()) {
+            (QueueState::Joining { has_turn, .. }, false) => *has_turn = true,
+            (QueueState::Joining { is_drained, .. }, true) => *is_drained = true,
+            (QueueState::Empty | QueueState::Behind, false) => {
+                key.state = QueueState::HasTurn;
             }
-            (QueueStanding::Behind, true) => {
-                key.standing = QueueStanding::Empty;
+            (QueueState::Behind, true) => {
+                key.state = QueueState::Empty;
                 self.has_slept = self.has_slept || self.is_asleep();
             }
             _ => {}
         }
     }
 
-    /// Records that the leaders of these partitions no longer know the client. Keys with a request in
-    /// flight are skipped: call this again after the reply.
-    pub fn lose(&mut self, is_lost: impl Fn(PartitionId) -> bool) {
-        for key in self.keys.iter_mut().filter(|key| !key.is_asked() && is_lost(key.head.partition))
+    /// Records that the leaders of the matching partitions have lost the client's queue entries.
+    /// Keys with a request in flight are skipped: call this again after the reply.
+    pub fn on_queues_lost(&mut self, is_lost: impl Fn(PartitionId) -> bool) {
+        for key in
+            self.keys.iter_mut().filter(|key| !key.is_joining() && is_lost(key.head.partition))
         {
-            key.standing = QueueStanding::Away;
+            key.state = QueueState::Unqueued;
         }
     }
 
-    /// Returns whether the client has been queued on all its keys with nothing to take.
+    /// Returns whether the client has, at some point, been queued on all its keys while all were
+    /// empty.
     pub fn has_slept(&self) -> bool {
         self.has_slept
     }
 
     fn is_asleep(&self) -> bool {
-        self.keys.iter().all(|key| key.standing == QueueStanding::Empty)
+        self.keys.iter().all(|key| key.state == QueueState::Empty)
     }
 
-    /// Records that the client's timeout has passed. The client keeps its places.
+    /// Records that the client's timeout has passed. The client keeps its queue positions.
     pub fn expire(&mut self) {
         self.deadline = CallDeadline::Expired;
     }
@@ -418,7 +438,7 @@ impl BlockedCall {
     pub fn is_timed_out(&self) -> bool {
         self.is_expired()
             && self.was_empty
-            && self.keys.iter().all(|key| key.standing != QueueStanding::Told)
+            && self.keys.iter().all(|key| key.state != QueueState::HasTurn)
     }
 
     /// Returns whether [`BlockedCall::pop`] has an attempt to make.
@@ -433,13 +453,13 @@ impl BlockedCall {
 
     fn next_attempt(&self) -> Option<Attempt> {
         let mut others =
-            self.keys.iter().enumerate().filter(|(_, key)| key.standing != QueueStanding::Empty);
-        let is_told = |(_, key): &(usize, &AwaitedKey)| key.standing == QueueStanding::Told;
+            self.keys.iter().enumerate().filter(|(_, key)| key.state != QueueState::Empty);
+        let has_turn = |(_, key): &(usize, &AwaitedKey)| key.state == QueueState::HasTurn;
         let attempt = match others.next() {
             None => self.is_expired().then_some(Attempt::ConfirmEmpty),
-            Some(first) if !is_told(&first) => None,
+            Some(first) if !has_turn(&first) => None,
             Some((index, _)) if self.kind == BlockingKind::Pop => Some(Attempt::Key(index)),
-            Some(_) => others.all(|other| is_told(&other)).then_some(Attempt::AllKeys),
+            Some(_) => others.all(|other| has_turn(&other)).then_some(Attempt::AllKeys),
         };
         match attempt {
             Some(Attempt::ConfirmEmpty) => attempt,
@@ -452,30 +472,30 @@ impl BlockedCall {
     /// Returns the attempt that skips the queues. If the first non-empty key is known, the attempt does
     /// not depend on later keys, which may be unavailable.
     fn overdue_attempt(&self) -> Attempt {
-        let first = self.keys.iter().position(|key| key.standing != QueueStanding::Empty);
+        let first = self.keys.iter().position(|key| key.state != QueueState::Empty);
         let first = first.filter(|index| !self.keys[*index].is_unknown());
         first.filter(|_| self.kind == BlockingKind::Pop).map_or(Attempt::AllKeys, Attempt::Key)
     }
 
-    /// Returns the next attempt. Pass its reply to [`BlockedCall::popped`].
-    pub fn pop(&mut self, place: &Placing<'_>) -> Pop {
+    /// Returns the next attempt. Pass its reply to [`BlockedCall::on_attempt_reply`].
+    pub fn pop(&mut self, place: &RoutingContext<'_>) -> Pop {
         self.attempt = self.next_attempt().unwrap_or(Attempt::AllKeys);
         let (guarded, argv) = match self.attempt {
             Attempt::Key(index) => {
-                (index, on_one_key(self.spec, self.argv.argv(), self.keys[index].word))
+                (index, on_one_key(self.spec, self.argv.argv(), self.keys[index].arg_index))
             }
             Attempt::AllKeys => (0, self.resolved_argv()),
             Attempt::ConfirmEmpty => {
                 let (work, layout) = all_or_nothing(&self.guards(self.keys.len()), Mode::Read);
-                return Pop::Spread(work, layout);
+                return Pop::Transaction(work, layout);
             }
             Attempt::Probe => {
                 let (mut read, key) = (Batch::new(), self.argv.argv().get(DESTINATION_WORD));
                 if let Some(head) = self.destination {
-                    read.push(head, [key, &Wanted::List.bytes()]);
+                    read.push(head, [key, &WaitCondition::List.bytes()]);
                 }
                 let (work, layout) = all_or_nothing(&read, Mode::Read);
-                return Pop::Spread(work, layout);
+                return Pop::Transaction(work, layout);
             }
         };
         let argv = argv.argv();
@@ -485,12 +505,13 @@ impl BlockedCall {
                 let mut ops = self.guards(guarded);
                 ops.push(head, argv.from(1));
                 let (work, layout) = all_or_nothing(&ops, Mode::Write);
-                Pop::Spread(work, layout)
+                Pop::Transaction(work, layout)
             }
-            // Only `AllKeys` and the moves get here, and a move waits for one key: nothing is guarded.
-            Plan::Spread { work, layout } => Pop::Spread(work, layout),
-            Plan::Refused(error) => Pop::Refused(error),
-            _ => Pop::Refused(super::SYNTAX.into()),
+            // Only `AllKeys` attempts and the move commands get here. A move waits for a single
+            // key, so no guards are needed.
+            Plan::MultiPartition { work, layout } => Pop::Transaction(work, layout),
+            Plan::Rejected(error) => Pop::Rejected(error),
+            _ => Pop::Rejected(super::SYNTAX.into()),
         }
     }
 
@@ -499,11 +520,11 @@ impl BlockedCall {
     fn pop_in_batch(&self, head: OpHead, argv: Argv<'_>) -> Pop {
         let (mut batch, mut leaves) = (Batch::new(), Batch::new());
         for (index, key) in self.keys.iter().enumerate() {
-            if key.head.partition != head.partition || !key.is_queued || key.is_asked() {
+            if key.head.partition != head.partition || !key.is_queued || key.is_joining() {
                 continue;
             }
             let is_used = [Attempt::Key(index), Attempt::AllKeys].contains(&self.attempt);
-            if is_used && key.standing == QueueStanding::Told {
+            if is_used && key.state == QueueState::HasTurn {
                 self.push(&mut batch, index, QueueStep::Take(self.elements));
             }
             self.push(&mut leaves, index, QueueStep::Leave);
@@ -514,11 +535,11 @@ impl BlockedCall {
         Pop::One(head.partition, batch, at)
     }
 
-    /// Returns the guards of the first `count` keys.
+    /// Returns guard operations that fail unless the first `count` keys are empty.
     fn guards(&self, count: usize) -> Batch {
         let mut guards = Batch::new();
         for key in &self.keys[..count] {
-            let args = [self.argv.argv().get(key.word), &key.want[..]];
+            let args = [self.argv.argv().get(key.arg_index), &key.want[..]];
             guards.push(key.head, args);
         }
         guards
@@ -533,21 +554,22 @@ impl BlockedCall {
         let first_id = argv.len() - self.keys.len();
         let mut resolved: ArgvBuf = argv.from(0).take(first_id).collect();
         for (key, word) in self.keys.iter().zip(argv.from(first_id)) {
-            match read_want(&key.want) {
-                Some(Wanted::After(id)) => resolved.push(id.to_string().as_bytes()),
+            match decode_condition(&key.want) {
+                Some(WaitCondition::After(id)) => resolved.push(id.to_string().as_bytes()),
                 _ => resolved.push(word),
             }
         }
         resolved
     }
 
-    /// What a batch of [`Pop::One`] says, and whether the client has left the partition's queues with
-    /// it.
-    pub fn read(&self, replies: &Replies, at: usize, count: usize) -> (Vec<u8>, bool) {
-        // What is not answered was not begun.
-        let has_left = replies.len() == count && replies.left.is_empty();
-        let answer = |index: usize| match (index < replies.len()).then(|| replies.part(index)) {
-            Some(Part::Answered(reply)) => reply,
+    /// Parses the replies to a [`Pop::One`] batch of `count` operations. Returns the command's
+    /// reply, which is at index `at`, and whether the batch removed the client from the partition's
+    /// queues.
+    pub fn parse_replies(&self, replies: &Replies, at: usize, count: usize) -> (Vec<u8>, bool) {
+        // An operation without a reply was never started.
+        let has_left = replies.len() == count && replies.deferred.is_empty();
+        let answer = |index: usize| match (index < replies.len()).then(|| replies.result(index)) {
+            Some(OpResult::Answered(reply)) => reply,
             _ => b"",
         };
         let reply = answer(at);
@@ -560,12 +582,13 @@ impl BlockedCall {
         (reply.to_vec(), has_left)
     }
 
-    /// The command has run. Returns whether this is the client's reply; if not, it goes on waiting.
-    /// `left`: the partition whose queues it has left.
-    pub fn popped(&mut self, reply: &[u8], left: Option<PartitionId>) -> bool {
-        for key in self.keys.iter_mut().filter(|key| !key.is_asked()) {
+    /// Handles the reply to an attempt. Returns `true` if the reply is final, and `false` if the
+    /// client keeps waiting. `deferred` is the partition whose queues the client left during the
+    /// attempt, if any.
+    pub fn on_attempt_reply(&mut self, reply: &[u8], left: Option<PartitionId>) -> bool {
+        for key in self.keys.iter_mut().filter(|key| !key.is_joining()) {
             key.is_queued &= left != Some(key.head.partition);
-            key.standing = QueueStanding::Away;
+            key.state = QueueState::Unqueued;
         }
         self.awaits_destination = self.destination.is_some() && is_failure(reply);
         let saw_all_keys = self.keys.len() == 1 || !matches!(self.attempt, Attempt::Key(_));
@@ -583,7 +606,7 @@ impl BlockedCall {
         }
     }
 
-    /// The client waits no more: what the leaders are told that know of it.
+    /// Returns the requests that remove the client from all its queues, one batch per partition.
     pub fn leave(&mut self) -> Vec<(PartitionId, Batch)> {
         self.leave_keys(0..self.keys.len())
     }
@@ -594,14 +617,14 @@ impl BlockedCall {
             if std::mem::take(&mut self.keys[index].is_queued) {
                 let batch = batches.entry(self.keys[index].head.partition).or_default();
                 self.push(batch, index, QueueStep::Leave);
-                self.keys[index].standing = QueueStanding::Away;
+                self.keys[index].state = QueueState::Unqueued;
             }
         }
         batches.into_iter().collect()
     }
 }
 
-/// What a client is told whose group is gone, or its stream.
+/// The errors for a blocked client whose consumer group or stream was deleted.
 const GROUP_LOST: &[u8] =
     b"-NOGROUP the consumer group this client was blocked on no longer exists\r\n";
 const STREAM_LOST: &[u8] = b"-UNBLOCKED the stream key no longer exists\r\n";

@@ -1,7 +1,8 @@
-//! The catalog: the cluster's scripts, libraries of functions and users.
+//! The catalog, which stores the cluster's scripts, function libraries and users.
 //!
-//! It is a table that no client can select, in one partition of the strongest storage class. So it is logged,
-//! replicated and copied to snapshots like any other. Every request may be carried out twice without harm.
+//! The catalog is a table that clients cannot select. It lives in one partition of the most durable
+//! storage class, so it is logged, replicated and snapshotted like any other table. Every request
+//! is safe to retry.
 
 use super::spec::{NO_KEYS, SCRIPTING, Spec, Split, WRITE, data};
 use super::{Call, scripts};
@@ -21,67 +22,71 @@ pub(super) const OPERATIONS: &[Spec] = &[
         doc: scripts::doc("7.0.0", "Changes scripts or libraries.", "") },
 ];
 
-/// Scripts that are kept at most, and their bytes.
+/// Limits on the number of stored scripts and on their total size in bytes.
 const SCRIPTS_MAX: usize = 1 << 16;
 const SCRIPTS_BYTES_MAX: usize = 128 << 20;
 
-/// Of the scripts that only `EVAL` has brought, the latest so many are kept.
+/// The maximum number of scripts that are cached by `EVAL` alone, without `SCRIPT LOAD`. The oldest
+/// is evicted first.
 const EVALUATED_MAX: usize = 500;
 
-/// A script's key is its digest. No other key has that length.
+/// The length of a script's key, which is its digest. No other catalog key has this length.
 const DIGEST_BYTES: usize = size_of::<Sha>();
-/// The digests of scripts that only `EVAL` has brought, the oldest first.
+/// The key of the digests of the scripts that are cached by `EVAL` alone, oldest first.
 const EVALUATED: &[u8] = b"evaluated";
 const SCRIPTS_BYTES: &[u8] = b"bytes";
 const FLUSHES: &[u8] = b"flushes";
-/// All libraries as `FUNCTION DUMP` has them, and the digest of that.
+/// The keys of all libraries in `FUNCTION DUMP` format, and of that payload's digest.
 const LIBRARIES: &[u8] = b"libraries";
 const VERSION: &[u8] = b"version";
-/// All users as text, and the number of that revision.
+/// The keys of all users in text form, and of their revision number.
 const USERS: &[u8] = b"users";
 const REVISION: &[u8] = b"revision";
 
-/// What the catalog is asked. Each tells what the content of its answer is.
+/// A request to the catalog. Each variant describes the `content` of its reply.
 #[derive(Clone, Copy, Debug)]
 pub enum CatalogQuery<'a> {
-    /// The libraries, unless they are of this version.
+    /// Returns the libraries, unless their version equals this digest.
     Libraries(Sha),
-    /// The source of a script, if it is there.
+    /// Returns the source of a script, if it is stored.
     Source(Sha),
-    /// For each of these digests a byte: whether the script is there.
+    /// Returns one byte for each of these concatenated digests: 1 if the script is stored,
+    /// otherwise 0.
     Exists(&'a [u8]),
-    /// Keep this script until all are flushed. Has content if there was room.
+    /// Stores a script until the next flush. The reply has content only if the script fits within
+    /// the limits.
     Load(Sha, &'a [u8]),
-    /// Keep this script for a while.
-    Remember(Sha, &'a [u8]),
-    /// Forget all scripts.
+    /// Caches a script from `EVAL`, which may be evicted later.
+    Cache(Sha, &'a [u8]),
+    /// Deletes all scripts.
     Flush,
-    /// Replace the libraries if they are of this version.
+    /// Replaces the libraries if their current version equals this digest (compare-and-swap).
     Swap(Sha, &'a [u8]),
-    /// The users, if their revision is later than this one.
+    /// Returns the users if the stored revision is newer than this one.
     Users(u64),
-    /// Keep these users if their revision is later. Has the users that are kept then.
+    /// Stores the users if this revision is newer than the stored one. Returns the users that are
+    /// stored afterwards.
     PutUsers(u64, &'a [u8]),
 }
 
-/// What the catalog answers, as of after the request.
+/// The catalog's reply, which reflects the state after the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CatalogAnswer {
-    /// How often scripts were flushed.
+pub struct CatalogReply {
+    /// The number of times that the scripts have been flushed.
     pub flushes: u64,
     /// The version of the libraries: their digest, or [`NO_LIBRARIES`].
     pub version: Sha,
-    /// What was asked for.
+    /// The requested data, if any.
     pub content: Option<Vec<u8>>,
 }
 
-/// The version of a catalog that was never given libraries.
+/// The version of a catalog that has never stored libraries.
 pub const NO_LIBRARIES: Sha = Sha([0; DIGEST_BYTES]);
 
 impl CatalogQuery<'_> {
-    /// The request as an operation of the partition that has the catalog.
+    /// Encodes the request as a batch for `partition`, which holds the catalog.
     pub fn batch(self, partition: PartitionId) -> Batch {
-        // A revision stands in the place of a digest.
+        // A revision is sent in the digest argument, padded with zeros.
         let padded = |revision: u64| {
             Sha(std::array::from_fn(|at| *revision.to_le_bytes().get(at).unwrap_or(&0)))
         };
@@ -90,7 +95,7 @@ impl CatalogQuery<'_> {
             CatalogQuery::Source(sha) => (READ, b"source", sha, b""),
             CatalogQuery::Exists(digests) => (READ, b"exists", NO_LIBRARIES, digests),
             CatalogQuery::Load(sha, source) => (CHANGE, b"load", sha, source),
-            CatalogQuery::Remember(sha, source) => (CHANGE, b"remember", sha, source),
+            CatalogQuery::Cache(sha, source) => (CHANGE, b"remember", sha, source),
             CatalogQuery::Flush => (CHANGE, b"flush", NO_LIBRARIES, b""),
             CatalogQuery::Swap(version, libraries) => (CHANGE, b"swap", version, libraries),
             CatalogQuery::Users(revision) => (READ, USERS, padded(revision), b""),
@@ -102,14 +107,14 @@ impl CatalogQuery<'_> {
     }
 }
 
-impl CatalogAnswer {
-    /// Reads the reply to a request. None if it is an error.
-    pub fn read(reply: &[u8]) -> Option<CatalogAnswer> {
+impl CatalogReply {
+    /// Decodes the reply to a request. Returns `None` if it is an error reply.
+    pub fn read(reply: &[u8]) -> Option<CatalogReply> {
         let (&has_content @ (0 | 1), rest) = reply.split_first()? else { return None };
         let (flushes, rest) = rest.split_first_chunk()?;
         let (version, content) = rest.split_first_chunk()?;
         let content = (has_content == 1).then(|| content.to_vec());
-        Some(CatalogAnswer {
+        Some(CatalogReply {
             flushes: u64::from_le_bytes(*flushes),
             version: Sha(*version),
             content,
@@ -129,15 +134,15 @@ fn read(call: &mut Call<'_>) {
         }
         _ => None,
     };
-    answer(call, content.as_deref());
+    write_reply(call, content.as_deref());
 }
 
 fn change(call: &mut Call<'_>) {
     let (mut catalog, digest, content) = (Catalog(call.tables), call.args.get(1), call.args.get(2));
     let mut is_done = digest.len() == DIGEST_BYTES;
     match call.args.get(0) {
-        b"load" if is_done => is_done = catalog.keep(digest, content, true),
-        b"remember" if is_done => is_done = catalog.keep(digest, content, false),
+        b"load" if is_done => is_done = catalog.store_script(digest, content, true),
+        b"remember" if is_done => is_done = catalog.store_script(digest, content, false),
         b"flush" => catalog.flush(),
         b"swap" if catalog.version().0 == digest => {
             catalog.put(LIBRARIES, content);
@@ -149,18 +154,18 @@ fn change(call: &mut Call<'_>) {
                 catalog.put(REVISION, &revision(digest).to_le_bytes());
             }
             let kept = catalog.get(USERS).to_vec();
-            return answer(call, Some(&kept));
+            return write_reply(call, Some(&kept));
         }
         _ => is_done = false,
     }
-    answer(call, is_done.then_some(b""));
+    write_reply(call, is_done.then_some(b""));
 }
 
 fn revision(padded: &[u8]) -> u64 {
     padded.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
-fn answer(call: &mut Call<'_>, content: Option<&[u8]>) {
+fn write_reply(call: &mut Call<'_>, content: Option<&[u8]>) {
     let catalog = Catalog(call.tables);
     call.reply.raw(&[u8::from(content.is_some())]);
     call.reply.raw(&catalog.number(FLUSHES).to_le_bytes());
@@ -171,8 +176,9 @@ fn answer(call: &mut Call<'_>, content: Option<&[u8]>) {
 struct Catalog<'a>(&'a mut Tables);
 
 impl Catalog<'_> {
-    /// Keeps a script, for good if it `is_loaded`. False if there is no room.
-    fn keep(&mut self, digest: &[u8], source: &[u8], is_loaded: bool) -> bool {
+    /// Stores a script, evicting the oldest `EVAL` scripts if necessary. If `is_loaded` is set, the
+    /// script itself is never evicted. Returns `false` if the script does not fit.
+    fn store_script(&mut self, digest: &[u8], source: &[u8], is_loaded: bool) -> bool {
         let listed = self.get(EVALUATED).to_vec();
         let mut evaluated: Vec<&[u8]> = listed.chunks(DIGEST_BYTES).collect();
         evaluated.retain(|other| !is_loaded || *other != digest);
@@ -237,37 +243,46 @@ mod tests {
     use super::*;
     use crate::Redis;
     use quorate_base::ids::Millis;
-    use quorate_batch::machine::Machine;
+    use quorate_batch::machine::StateMachine;
     use quorate_store::tables::KeyHasher;
 
-    fn ask(tables: &mut Tables, query: CatalogQuery<'_>) -> CatalogAnswer {
+    fn execute(tables: &mut Tables, query: CatalogQuery<'_>) -> CatalogReply {
         let mut reply = Vec::new();
         Redis::run(&query.batch(PartitionId(0)).op(0), tables, Millis(1), &mut reply);
-        CatalogAnswer::read(&reply).unwrap()
+        CatalogReply::read(&reply).unwrap()
     }
 
     #[test]
-    fn evaluated_scripts_make_room_and_loaded_ones_stay() {
+    fn eval_scripts_are_evicted_and_loaded_scripts_are_not() {
         let mut tables = Tables::new(KeyHasher::new(1));
         let sha = |number: usize| Sha::of(&number.to_le_bytes());
         for number in 0..EVALUATED_MAX + 2 {
-            ask(&mut tables, CatalogQuery::Remember(sha(number), b"return 1"));
-            ask(&mut tables, CatalogQuery::Load(sha(0), b"return 1"));
+            execute(&mut tables, CatalogQuery::Cache(sha(number), b"return 1"));
+            execute(&mut tables, CatalogQuery::Load(sha(0), b"return 1"));
         }
         let digests = [0, 1, 2].map(|number| sha(number).0).concat();
-        assert_eq!(ask(&mut tables, CatalogQuery::Exists(&digests)).content.unwrap(), [1, 0, 1]);
-        assert_eq!(ask(&mut tables, CatalogQuery::Flush).flushes, 1);
-        assert_eq!(ask(&mut tables, CatalogQuery::Exists(&digests)).content.unwrap(), [0, 0, 0]);
+        assert_eq!(
+            execute(&mut tables, CatalogQuery::Exists(&digests)).content.unwrap(),
+            [1, 0, 1]
+        );
+        assert_eq!(execute(&mut tables, CatalogQuery::Flush).flushes, 1);
+        assert_eq!(
+            execute(&mut tables, CatalogQuery::Exists(&digests)).content.unwrap(),
+            [0, 0, 0]
+        );
     }
 
     #[test]
-    fn of_two_changes_to_one_version_the_first_stands() {
+    fn swap_with_stale_version_is_ignored() {
         let mut tables = Tables::new(KeyHasher::new(1));
-        let first = ask(&mut tables, CatalogQuery::Swap(NO_LIBRARIES, b"first")).version;
-        assert_eq!(ask(&mut tables, CatalogQuery::Swap(NO_LIBRARIES, b"second")).version, first);
-        ask(&mut tables, CatalogQuery::Flush);
-        assert_eq!(ask(&mut tables, CatalogQuery::Libraries(first)).content, None);
-        let told = ask(&mut tables, CatalogQuery::Libraries(NO_LIBRARIES));
-        assert_eq!(told.content.unwrap(), b"first");
+        let first = execute(&mut tables, CatalogQuery::Swap(NO_LIBRARIES, b"first")).version;
+        assert_eq!(
+            execute(&mut tables, CatalogQuery::Swap(NO_LIBRARIES, b"second")).version,
+            first
+        );
+        execute(&mut tables, CatalogQuery::Flush);
+        assert_eq!(execute(&mut tables, CatalogQuery::Libraries(first)).content, None);
+        let reply = execute(&mut tables, CatalogQuery::Libraries(NO_LIBRARIES));
+        assert_eq!(reply.content.unwrap(), b"first");
     }
 }

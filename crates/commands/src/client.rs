@@ -1,86 +1,87 @@
-//! What a connection is, apart from its socket.
+//! The state of a client connection, excluding its socket.
 
 use super::acl::AclCommand;
 use super::argv::Argv;
 use super::connection::{HelloOptions, hello};
-use super::facts::Facts;
 use super::reply::Reply;
 use super::spec::{self, Run, Spec};
+use super::stats::NodeStats;
 use super::tracking::redirection;
 use super::written::WrittenTables;
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_pubsub::{TopicCounts, TrackingMode};
 use std::sync::Arc;
 
-/// A connection's state, as its own commands see and change it.
+/// The per-connection state that commands such as `SELECT` and `CLIENT` read and modify.
 #[derive(Clone, Debug)]
 pub struct Client {
-    /// Counted by the node, never given twice.
+    /// The client id, which the node assigns from a counter and never reuses.
     pub id: u64,
-    /// The name of its user, once it is logged in.
+    /// The name of the authenticated user, or `None` before authentication.
     pub user: Option<Arc<[u8]>>,
-    /// What `CLIENT SETNAME` called it; empty at first.
+    /// The name set by `CLIENT SETNAME`. Initially empty.
     pub name: String,
     /// The client library's name, from `CLIENT SETINFO`.
     pub lib_name: String,
     /// The client library's version, from `CLIENT SETINFO`.
     pub lib_ver: String,
-    /// The table that `SELECT` chose.
+    /// The table chosen by `SELECT`.
     pub table: TableIndex,
-    /// The tables that it has written to.
+    /// The tables that the client has written to, for `WAIT` and `WAITAOF`.
     pub written: WrittenTables,
-    /// Whether it chose RESP3 with `HELLO`.
+    /// Whether the client selected RESP3 with `HELLO`.
     pub resp3: bool,
-    /// Which of its commands are answered.
-    pub answers: ReplyMode,
-    /// Whether it watches what all clients do.
+    /// The reply mode set by `CLIENT REPLY`.
+    pub reply_mode: ReplyMode,
+    /// Whether the client is in `MONITOR` mode.
     pub monitor: bool,
-    /// How many topics it subscribes to.
+    /// The number of the client's pub/sub subscriptions, by kind.
     pub topics: TopicCounts,
-    /// How it hears of keys that it may have copies of.
+    /// The client-side caching options set by `CLIENT TRACKING`.
     pub tracking: TrackingMode,
-    /// The client's end of the connection.
+    /// The remote address of the connection.
     pub address: Arc<str>,
-    /// The node's end.
+    /// The local address of the connection.
     pub local_address: Arc<str>,
-    /// Whether it speaks TLS.
+    /// Whether the connection uses TLS.
     pub is_encrypted: bool,
-    /// Whether it waits for data.
+    /// Whether the client is blocked in a command such as `BLPOP`.
     pub blocked: bool,
-    /// When it connected.
+    /// The time at which the client connected.
     pub connected_at: Millis,
-    /// When its last request came.
+    /// The time at which the last request arrived.
     pub active_at: Millis,
-    /// The wall clock as a command of its own begins, in microseconds since the Unix epoch.
+    /// The wall-clock time at the start of the current session-local command, in microseconds since
+    /// the Unix epoch.
     pub micros: u64,
-    /// Its last command.
+    /// The most recent command.
     pub last: Option<&'static Spec>,
-    /// Bytes it has sent that are not served yet.
+    /// The number of unprocessed bytes in the input buffer.
     pub query_bytes: usize,
-    /// Room for more of them.
+    /// The free space in the input buffer, in bytes.
     pub query_free: usize,
-    /// The commands it has queued since `MULTI`.
+    /// The number of commands queued since `MULTI`, or `None` outside a transaction.
     pub queued: Option<usize>,
-    /// Bytes of replies that wait for it to read.
+    /// The number of reply bytes that are waiting to be sent.
     pub output_bytes: usize,
 }
 
-/// Which of a client's commands are answered (`CLIENT REPLY`).
+/// The `CLIENT REPLY` mode, which determines the commands that get a reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReplyMode {
-    /// All.
+    /// Every command gets a reply.
     #[default]
     On,
-    /// None.
+    /// All replies are suppressed.
     Off,
-    /// All but the next one.
+    /// The reply to the next command will be suppressed.
     SkipNext,
-    /// All but the one that is being served.
+    /// The reply to the current command is suppressed.
     Skipping,
 }
 
 impl Client {
-    /// A connection that has just been made.
+    /// Creates the state of a new connection.
     pub fn new(id: u64, address: String, local_address: String, now: Millis) -> Client {
         Client {
             id,
@@ -91,7 +92,7 @@ impl Client {
             table: TableIndex::default(),
             written: WrittenTables::default(),
             resp3: false,
-            answers: ReplyMode::On,
+            reply_mode: ReplyMode::On,
             monitor: false,
             topics: TopicCounts::default(),
             tracking: TrackingMode::default(),
@@ -110,8 +111,9 @@ impl Client {
         }
     }
 
-    /// Becomes what a command will make of the connection, if it is about that.
-    pub fn foresee(&mut self, spec: &Spec, argv: Argv<'_>, facts: &Facts) {
+    /// Applies a command's effect on the connection state, such as that of `SELECT` or `HELLO`, and
+    /// discards the reply. A transaction uses this dry run to plan its later commands.
+    pub fn dry_run(&mut self, spec: &Spec, argv: Argv<'_>, facts: &NodeStats) {
         if let Some(run) = spec.session() {
             run(self, facts, argv, &mut Reply::new(&mut Vec::new(), false));
         } else if let Run::Acl(AclCommand::Hello) = spec.run
@@ -121,45 +123,47 @@ impl Client {
         }
     }
 
-    /// The name of its user. As in Redis, that is `default` before it has logged in.
+    /// Returns the user's name. As in Redis, this is `default` before authentication.
     pub fn user_name(&self) -> &[u8] {
         self.user.as_deref().unwrap_or(b"default")
     }
 
-    /// Forgets what the connection chose (`RESET`). Its library stays what it is.
+    /// Restores the default connection settings for `RESET`. The library name and version are
+    /// retained.
     pub(super) fn reset(&mut self) {
         self.name.clear();
         self.table = TableIndex::default();
         self.resp3 = false;
-        // What it said of the next answer holds for this one.
-        if self.answers != ReplyMode::Skipping {
-            self.answers = ReplyMode::On;
+        // A preceding `CLIENT REPLY SKIP` still applies to the reply of `RESET` itself.
+        if self.reply_mode != ReplyMode::Skipping {
+            self.reply_mode = ReplyMode::On;
         }
         self.monitor = false;
     }
 
-    /// Before a command is served: whether its answer is to be held back, as far as can be told.
+    /// Activates a pending `CLIENT REPLY SKIP`. Call this before each command.
     #[inline]
-    pub fn begin_answer(&mut self) {
-        if self.answers == ReplyMode::SkipNext {
-            self.answers = ReplyMode::Skipping;
+    pub fn begin_reply(&mut self) {
+        if self.reply_mode == ReplyMode::SkipNext {
+            self.reply_mode = ReplyMode::Skipping;
         }
     }
 
-    /// After a command is served: whether its answer is held back.
+    /// Returns whether the current command's reply must be suppressed, and ends an active
+    /// `CLIENT REPLY SKIP`. Call this once after each command.
     #[inline]
-    pub fn holds_answer(&mut self) -> bool {
-        match self.answers {
+    pub fn suppresses_reply(&mut self) -> bool {
+        match self.reply_mode {
             ReplyMode::On | ReplyMode::SkipNext => false,
             ReplyMode::Off => true,
             ReplyMode::Skipping => {
-                self.answers = ReplyMode::On;
+                self.reply_mode = ReplyMode::On;
                 true
             }
         }
     }
 
-    /// What others may know of it.
+    /// Returns a snapshot of the state that other connections can inspect.
     pub fn info(&self) -> ClientInfo {
         ClientInfo {
             id: self.id,
@@ -186,55 +190,55 @@ impl Client {
     }
 }
 
-/// What a connection shows of itself to others.
+/// A snapshot of a connection's state, for commands such as `CLIENT LIST` and `CLIENT KILL`.
 #[derive(Clone, Debug)]
 pub struct ClientInfo {
-    /// Counted by the node, never given twice.
+    /// The client id, which the node assigns from a counter and never reuses.
     pub id: u64,
-    /// The name of its user.
+    /// The user's name.
     pub user: Arc<[u8]>,
-    /// What `CLIENT SETNAME` called it.
+    /// The name set by `CLIENT SETNAME`.
     pub name: String,
     /// The client library's name.
     pub lib_name: String,
     /// The client library's version.
     pub lib_ver: String,
-    /// The table it works on.
+    /// The table chosen by `SELECT`.
     pub table: TableIndex,
-    /// Whether it speaks RESP3.
+    /// Whether the client uses RESP3.
     pub resp3: bool,
-    /// Whether it watches what all clients do.
+    /// Whether the client is in `MONITOR` mode.
     pub monitor: bool,
-    /// How many topics it subscribes to.
+    /// The number of the client's pub/sub subscriptions, by kind.
     pub topics: TopicCounts,
-    /// How it hears of keys that it may have copies of.
+    /// The client-side caching options set by `CLIENT TRACKING`.
     pub tracking: TrackingMode,
-    /// The client's end of the connection.
+    /// The remote address of the connection.
     pub address: Arc<str>,
-    /// The node's end.
+    /// The local address of the connection.
     pub local_address: Arc<str>,
-    /// Whether it waits for data.
+    /// Whether the client is blocked in a command such as `BLPOP`.
     pub blocked: bool,
-    /// When it connected.
+    /// The time at which the client connected.
     pub connected_at: Millis,
-    /// When its last request came.
+    /// The time at which the last request arrived.
     pub active_at: Millis,
-    /// Its last command.
+    /// The most recent command.
     pub last: Option<&'static Spec>,
-    /// Bytes it has sent that are not served yet.
+    /// The number of unprocessed bytes in the input buffer.
     pub query_bytes: usize,
-    /// Room for more of them.
+    /// The free space in the input buffer, in bytes.
     pub query_free: usize,
-    /// The commands it has queued since `MULTI`.
+    /// The number of commands queued since `MULTI`, or `None` outside a transaction.
     pub queued: Option<usize>,
-    /// Bytes of replies that wait for it to read.
+    /// The number of reply bytes that are waiting to be sent.
     pub output_bytes: usize,
 }
 
 impl ClientInfo {
-    /// Takes over what changes with every request.
+    /// Copies the fields that can change with every request from `client`.
     #[inline]
-    pub fn follow(&mut self, client: &Client) {
+    pub fn refresh(&mut self, client: &Client) {
         self.blocked = client.blocked;
         self.active_at = client.active_at;
         self.last = client.last;
@@ -244,7 +248,8 @@ impl ClientInfo {
         self.output_bytes = client.output_bytes;
     }
 
-    /// What it is in the midst of, a letter each.
+    /// Returns the `flags` field of `CLIENT LIST`: one letter per active state, or `N` if there is
+    /// none.
     fn flags(&self) -> String {
         let flags = [
             (self.monitor, 'O'),
@@ -258,9 +263,11 @@ impl ClientInfo {
         if flags.is_empty() { "N".to_owned() } else { flags }
     }
 
-    /// Its line in `CLIENT LIST`: the fields of Redis's that a session knows.
-    /// Arguments and replies have no memory here but the two buffers; redis-py insists
-    /// on their fields all the same.
+    /// Formats the client's line in `CLIENT LIST`, with the subset of Redis's fields that a session
+    /// tracks.
+    ///
+    /// `argv-mem`, `obl` and `oll` are always 0, because arguments and replies use no memory beyond
+    /// the input and output buffers. They are included because redis-py requires them.
     pub fn describe(&self, now: Millis) -> String {
         let seconds_since = |then: Millis| now.0.saturating_sub(then.0) / 1000;
         format!(
@@ -293,23 +300,24 @@ impl ClientInfo {
     }
 }
 
-/// What a session does after a command of its own.
+/// The action that a session takes after a session-local command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Then {
-    /// Goes on.
+pub enum SessionAction {
+    /// Continues with the next request.
     Continue,
-    /// Forgets its queued transaction and its watched keys, and goes on.
+    /// Discards the queued transaction and the watched keys, then continues.
     Reset,
     /// Closes the connection once the replies are written.
     Close,
 }
 
-/// Whether a name may stand in a line of `CLIENT LIST`: no spaces, no control characters.
-pub(super) fn is_plain(name: &[u8]) -> bool {
+/// Returns whether a name is valid in a `CLIENT LIST` line, which allows only printable ASCII
+/// without spaces.
+pub(super) fn is_valid_name(name: &[u8]) -> bool {
     name.iter().all(|byte| (b'!'..=b'~').contains(byte))
 }
 
-/// A word as text; bytes that are none become question marks.
+/// Returns an argument as a string, replacing invalid UTF-8 with U+FFFD.
 pub(super) fn text(argv: Argv<'_>, index: usize) -> String {
     String::from_utf8_lossy(argv.get(index)).into_owned()
 }

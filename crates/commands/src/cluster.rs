@@ -1,18 +1,20 @@
-//! `CLUSTER`: which node leads which slots, for clients that like to ask the right one at once.
+//! The `CLUSTER` command: the slot map for cluster-aware clients, and backup and maintenance
+//! subcommands.
 //!
-//! To clients the cluster is one server and no request is ever sent elsewhere, so `INFO` and
-//! `HELLO` do not speak of a cluster; but a client that asks is told the truth.
+//! Any node serves any request and never redirects a client, so `INFO` and `HELLO` report a
+//! standalone server. `CLUSTER` reports the real topology, which lets a client send requests
+//! directly to the leader of a slot.
 
 use super::argv::Argv;
-use super::client::{Client, Then};
-use super::facts::{Facts, NodeFacts, PartitionFacts};
-use super::node_query::{NodeQuery, Question, Show};
+use super::client::{Client, SessionAction};
+use super::node_query::{NodeQuery, NodeReplyFormat, WorkerRequest};
 use super::rename::table_index;
 use super::reply::Reply;
 use super::spec::{
-    ADMIN, CommandGroup, DANGEROUS, Doc, LOADING, Merge, NO_KEYS, NO_MULTI, Over, READONLY, Run,
-    STALE, Spec, Split, WRITE, data,
+    ADMIN, CommandGroup, DANGEROUS, Doc, LOADING, Merge, NO_KEYS, NO_MULTI, READONLY, Run, STALE,
+    Spec, Split, TableScope, WRITE, data,
 };
+use super::stats::{NodeInfo, NodeStats, PartitionInfo};
 use super::{Call, NOT_AN_INTEGER, SYNTAX};
 use quorate_base::ids::{NodeId, PartitionId, Slot, TABLES, TableSet};
 use quorate_cluster::slots::slot_of;
@@ -29,7 +31,8 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("3.0.0", "Holds the commands on the cluster.", "") },
 ];
 
-/// What is for backups: there is no access control yet that would keep other clients from it.
+/// The flags of the backup subcommands. A backup exposes all keys, so these are in the `@admin` and
+/// `@dangerous` ACL categories.
 const BACKUP: u32 = READONLY | ADMIN | DANGEROUS | NO_MULTI;
 
 #[rustfmt::skip]
@@ -38,11 +41,11 @@ const CLUSTER: &[Spec] = &[
         doc: doc("3.0.0", "Counts the table's keys in a slot.", "slot") },
     Spec { name: "getkeysinslot", arity: 4, flags: READONLY | STALE, keys: NO_KEYS, run: data(92, get_keys, Split::Slot),
         doc: doc("3.0.0", "Names some of the table's keys in a slot.", "slot count") },
-    Spec { name: "backup", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(94, begin_backup, Split::Everywhere { merge: Merge::Array, locked: true, over: Over::AllButSkipped }),
+    Spec { name: "backup", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(94, begin_backup, Split::AllPartitions { merge: Merge::Array, locked: true, over: TableScope::AllButSkipped }),
         doc: doc("7.0.0", "Begins a copy of all keys as they are at one moment; for each partition, returns the copy's token, its key count and the partition's number.", "name [SKIP table [table ...]]") },
     Spec { name: "image", arity: 5, flags: BACKUP, keys: NO_KEYS, run: data(93, image, Split::Partition),
         doc: doc("7.0.0", "Gives the piece of a partition's copy that begins at a position; an empty one at its end.", "partition token position") },
-    Spec { name: "release", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(95, release_backup, Split::Everywhere { merge: Merge::Status, locked: false, over: Over::AllButSkipped }),
+    Spec { name: "release", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(95, release_backup, Split::AllPartitions { merge: Merge::Status, locked: false, over: TableScope::AllButSkipped }),
         doc: doc("7.0.0", "Gives up the copies that a backup of this name began.", "name [SKIP table [table ...]]") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "Lists the subcommands.", "") },
@@ -66,10 +69,10 @@ const CLUSTER: &[Spec] = &[
         doc: doc("3.0.0", "Tells which node leads which slots, by slot.", "") },
 ];
 
-/// Cells looked at in one step of a walk through a table.
+/// The number of hash table cells that one scan step visits.
 const STEP: usize = 1024;
 
-/// Visits the table's keys in the slot, `max` at most.
+/// Visits at most `max` keys of the current table that belong to `slot`.
 fn visit(call: &Call<'_>, slot: Slot, max: usize, visit: &mut dyn FnMut(&[u8])) {
     let (mut cursor, mut seen) = (0, 0);
     loop {
@@ -85,7 +88,8 @@ fn visit(call: &Call<'_>, slot: Slot, max: usize, visit: &mut dyn FnMut(&[u8])) 
     }
 }
 
-/// Each replica does it where it applies the operation, so digests are of the same moment.
+/// Starts computing a digest of the partition. Each replica does so when it applies this operation,
+/// so all digests cover the same log position.
 fn verify(call: &mut Call<'_>) {
     match name(call.args.get(2)) {
         Some(token) => {
@@ -96,12 +100,12 @@ fn verify(call: &mut Call<'_>) {
     }
 }
 
-fn slot_named(call: &Call<'_>) -> Option<Slot> {
+fn parse_slot(call: &Call<'_>) -> Option<Slot> {
     parse_int(call.args.get(1)).and_then(|slot| u16::try_from(slot).ok()).map(Slot)
 }
 
 fn count_keys(call: &mut Call<'_>) {
-    let Some(slot) = slot_named(call) else { return call.reply.error("ERR Invalid slot") };
+    let Some(slot) = parse_slot(call) else { return call.reply.error("ERR Invalid slot") };
     let mut count = 0;
     visit(call, slot, usize::MAX, &mut |_| count += 1);
     call.reply.count(count);
@@ -109,7 +113,7 @@ fn count_keys(call: &mut Call<'_>) {
 
 fn get_keys(call: &mut Call<'_>) {
     let Some(max) = parse_int(call.args.get(2)) else { return call.reply.error(NOT_AN_INTEGER) };
-    let (Some(slot), Ok(max)) = (slot_named(call), usize::try_from(max)) else {
+    let (Some(slot), Ok(max)) = (parse_slot(call), usize::try_from(max)) else {
         return call.reply.error("ERR Invalid slot or number of keys");
     };
     let mut keys: Vec<Vec<u8>> = Vec::new();
@@ -118,7 +122,7 @@ fn get_keys(call: &mut Call<'_>) {
     keys.iter().for_each(|key| call.reply.bulk(key));
 }
 
-/// A number without a meaning: sixteen hexadecimal digits.
+/// Parses an opaque identifier of 16 hexadecimal digits, such as a backup name or a token.
 fn name(word: &[u8]) -> Option<u64> {
     let digits = std::str::from_utf8(word).ok().filter(|word| word.len() == 16)?;
     u64::from_str_radix(digits, 16).ok()
@@ -187,7 +191,12 @@ fn release_backup(call: &mut Call<'_>) {
     call.reply.ok();
 }
 
-fn transfer(_: &Client, facts: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<NodeQuery> {
+fn transfer(
+    _: &Client,
+    facts: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> Option<NodeQuery> {
     let number = |at| parse_int(argv.get(at)).and_then(|number| u16::try_from(number).ok());
     let (Some(partition), Some(node)) = (number(2), number(3)) else {
         reply.error(NOT_AN_INTEGER);
@@ -197,7 +206,8 @@ fn transfer(_: &Client, facts: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) ->
         reply.error(&format!("ERR there is no node {node}"));
         return None;
     }
-    // Each class has its own. There are no facts in a node's first second.
+    // Each storage class has its own partitions. The count is 0 during a node's first second,
+    // before the statistics are filled in.
     let ranges =
         facts.classes.iter().map(|class| if class.is_eventual { class.replicas } else { 1 });
     let count = facts.partitions.len() * ranges.sum::<usize>();
@@ -205,37 +215,41 @@ fn transfer(_: &Client, facts: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) ->
         reply.error(&format!("ERR there is no partition {partition}: the last is {}", count - 1));
         return None;
     }
-    // Partitions of other tables' classes follow those of table 0.
+    // Only the partitions of table 0 can be checked here. Other storage classes have higher
+    // partition numbers.
     let held = facts.partitions.get(usize::from(partition));
     if held.is_some_and(|held| held.leader != node && !held.followers.contains(&node)) {
         reply.error(&format!("ERR node {node} holds no copy of partition {partition}"));
         return None;
     }
-    Some(NodeQuery::Ask(Question::Lead(PartitionId(partition), NodeId(node)), Show::Sum))
+    Some(NodeQuery::Broadcast(
+        WorkerRequest::SetLeader(PartitionId(partition), NodeId(node)),
+        NodeReplyFormat::Sum,
+    ))
 }
 
-fn snapshot(_: &Client, _: &Facts, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Ask(Question::Snapshot, Show::Sum))
+fn snapshot(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
+    Some(NodeQuery::Broadcast(WorkerRequest::Snapshot, NodeReplyFormat::Sum))
 }
 
-fn help(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     super::help("CLUSTER", CLUSTER, reply);
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn keyslot(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn keyslot(_: &mut Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     reply.int(slot_of(argv.get(2)).0.into());
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn myid(_: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn myid(_: &mut Client, facts: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     let own = facts.cluster.iter().find(|node| node.node == facts.node);
     reply.bulk(own.map_or("", |node| &node.name).as_bytes());
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn info(_: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
-    let slots = |node: &NodeFacts| -> usize {
+fn info(_: &mut Client, facts: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
+    let slots = |node: &NodeInfo| -> usize {
         node.slots.iter().map(|(first, last)| usize::from(last - first) + 1).sum()
     };
     let assigned: usize = facts.cluster.iter().map(slots).sum();
@@ -249,15 +263,21 @@ fn info(_: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Th
         facts.cluster.iter().filter(|node| !node.slots.is_empty()).count(),
     );
     reply.verbatim("txt", text.as_bytes());
-    Then::Continue
+    SessionAction::Continue
 }
 
-/// The port at which a client reaches a node the way that it has reached this one.
-fn port_for(client: &Client, node: &NodeFacts) -> u16 {
+/// Returns the port of `node` that matches the client's transport: the TLS port for a TLS
+/// connection, if the node has one.
+fn port_for(client: &Client, node: &NodeInfo) -> u16 {
     node.tls_port.filter(|_| client.is_encrypted).unwrap_or(node.port)
 }
 
-fn nodes(client: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn nodes(
+    client: &mut Client,
+    facts: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     let mut text = String::new();
     for node in &facts.cluster {
         let flags = match (node.node == facts.node, node.linked) {
@@ -266,8 +286,8 @@ fn nodes(client: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>)
             (false, false) => "master,fail",
         };
         let link = if node.linked { "connected" } else { "disconnected" };
-        let (NodeFacts { name, host, peer_port, .. }, port) = (node, port_for(client, node));
-        // Writing to a string does not fail.
+        let (NodeInfo { name, host, peer_port, .. }, port) = (node, port_for(client, node));
+        // Writing to a `String` cannot fail.
         let _ = write!(text, "{name} {host}:{port}@{peer_port} {flags} - 0 0 0 {link}");
         for (first, last) in &node.slots {
             let _ = match first == last {
@@ -278,12 +298,12 @@ fn nodes(client: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>)
         text.push('\n');
     }
     reply.verbatim("txt", text.as_bytes());
-    Then::Continue
+    SessionAction::Continue
 }
 
-/// Neighbouring runs of slots that the same nodes serve, as one.
-fn runs(facts: &Facts) -> Vec<PartitionFacts> {
-    let mut runs: Vec<PartitionFacts> = Vec::new();
+/// Returns the slot ranges, merging adjacent ranges that have the same leader and followers.
+fn runs(facts: &NodeStats) -> Vec<PartitionInfo> {
+    let mut runs: Vec<PartitionInfo> = Vec::new();
     for one in &facts.partitions {
         match runs.last_mut() {
             Some(last) if last.leader == one.leader && last.followers == one.followers => {
@@ -295,17 +315,22 @@ fn runs(facts: &Facts) -> Vec<PartitionFacts> {
     runs
 }
 
-/// The nodes of a run, its leader first.
-fn holders<'a>(facts: &'a Facts, run: &PartitionFacts) -> Vec<&'a NodeFacts> {
+/// Returns the nodes that replicate a slot range, leader first.
+fn replica_nodes<'a>(facts: &'a NodeStats, run: &PartitionInfo) -> Vec<&'a NodeInfo> {
     let ids = std::iter::once(&run.leader).chain(&run.followers);
     ids.filter_map(|id| facts.cluster.iter().find(|node| node.node == *id)).collect()
 }
 
-fn slots(client: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn slots(
+    client: &mut Client,
+    facts: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     let runs = runs(facts);
     reply.array(runs.len());
     for run in &runs {
-        let nodes = holders(facts, run);
+        let nodes = replica_nodes(facts, run);
         reply.array(2 + nodes.len());
         reply.int(run.slots.0.into());
         reply.int(run.slots.1.into());
@@ -317,14 +342,20 @@ fn slots(client: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>)
             reply.array(0);
         }
     }
-    Then::Continue
+    SessionAction::Continue
 }
 
-/// A shard is what the same nodes hold and the same of them leads: a node is in several.
-fn shards(client: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
-    let mut shards: Vec<(PartitionFacts, Vec<(u16, u16)>)> = Vec::new();
+/// Implements `CLUSTER SHARDS`. A shard consists of the slot ranges with the same leader and
+/// followers, so a node can belong to several shards.
+fn shards(
+    client: &mut Client,
+    facts: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
+    let mut shards: Vec<(PartitionInfo, Vec<(u16, u16)>)> = Vec::new();
     for run in runs(facts) {
-        let same = |shard: &&mut (PartitionFacts, Vec<_>)| {
+        let same = |shard: &&mut (PartitionInfo, Vec<_>)| {
             shard.0.leader == run.leader && shard.0.followers == run.followers
         };
         match shards.iter_mut().find(same) {
@@ -342,7 +373,7 @@ fn shards(client: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>
             reply.int((*last).into());
         }
         reply.bulk(b"nodes");
-        let nodes = holders(facts, run);
+        let nodes = replica_nodes(facts, run);
         reply.array(nodes.len());
         for node in nodes {
             reply.map(7);
@@ -362,5 +393,5 @@ fn shards(client: &mut Client, facts: &Facts, _: Argv<'_>, reply: &mut Reply<'_>
             reply.bulk(if node.linked { b"online" } else { b"fail" });
         }
     }
-    Then::Continue
+    SessionAction::Continue
 }

@@ -1,16 +1,16 @@
-//! Commands on the connection itself.
+//! Connection commands, such as `HELLO`, `PING`, `SELECT` and `CLIENT`.
 
 use super::acl::AclCommand;
 use super::argv::Argv;
-use super::client::{Client, ReplyMode, Then, is_plain, text};
-use super::facts::{Facts, REDIS_VERSION};
-use super::node_query::{ClientType, NodeQuery, Question, Selection, Show};
+use super::client::{Client, ReplyMode, SessionAction, is_valid_name, text};
+use super::node_query::{ClientFilter, ClientType, NodeQuery, NodeReplyFormat, WorkerRequest};
 use super::pubsub::PubSubCall;
 use super::reply::Reply;
 use super::spec::{
     ADMIN, ALLOW_BUSY, CommandGroup, Doc, FAST, LOADING, NO_AUTH, NO_KEYS, NOSCRIPT, Run, STALE,
     Spec,
 };
+use super::stats::{NodeStats, REDIS_VERSION};
 use super::{NOT_AN_INTEGER, SYNTAX, clip, tracking};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_store::number::parse_int;
@@ -81,9 +81,14 @@ const CLIENT: &[Spec] = &[
         doc: doc("6.2.0", "Ends CLIENT PAUSE.", "") },
 ];
 
-fn ping(client: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn ping(
+    client: &mut Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     match argv.len() {
-        // Like a message, which is what such a client reads.
+        // A RESP2 subscriber expects replies in the shape of a pub/sub message.
         1 | 2 if client.topics.any() && !client.resp3 => {
             reply.array(2);
             reply.bulk(b"pong");
@@ -93,33 +98,38 @@ fn ping(client: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -
         2 => reply.bulk(argv.get(1)),
         _ => super::wrong_arity("ping", reply),
     }
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn echo(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn echo(_: &mut Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     reply.bulk(argv.get(1));
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn quit(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn quit(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     reply.ok();
-    Then::Close
+    SessionAction::Close
 }
 
-fn reset(client: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn reset(client: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     client.reset();
     reply.set_resp3(false);
     reply.simple("RESET");
-    Then::Reset
+    SessionAction::Reset
 }
 
-fn select(client: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
-    let Some(index) = parse_int(argv.get(1)) else { return answer(reply, NOT_AN_INTEGER) };
+fn select(
+    client: &mut Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
+    let Some(index) = parse_int(argv.get(1)) else { return reply_error(reply, NOT_AN_INTEGER) };
     if i32::try_from(index).is_err() {
         // Redis reads the index as a C int.
         let (min, max) = (i32::MIN, i32::MAX);
         let text = format!("ERR value is out of range, value must between {min} and {max}");
-        return answer(reply, &text);
+        return reply_error(reply, &text);
     }
     match u8::try_from(index).ok().and_then(TableIndex::new) {
         None => reply.error("ERR DB index is out of range"),
@@ -128,26 +138,27 @@ fn select(client: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>)
             reply.ok();
         }
     }
-    Then::Continue
+    SessionAction::Continue
 }
 
-const NAME_NOT_PLAIN: &str =
+const INVALID_NAME: &str =
     "ERR Client names cannot contain spaces, newlines or special characters.";
 
-/// What `HELLO` asks for.
+/// The parsed arguments of `HELLO`.
 #[derive(Default)]
 pub struct HelloOptions<'a> {
     resp3: Option<bool>,
     name: Option<String>,
-    /// A user and a password to log in with.
+    /// The user name and password of the `AUTH` option.
     pub login: Option<(&'a [u8], &'a [u8])>,
 }
 
 impl HelloOptions<'_> {
-    /// Reads a request.
+    /// Parses the arguments of `HELLO`.
     ///
     /// # Errors
-    /// What its client is told.
+    ///
+    /// Returns the error message for the client if the protocol version or an option is invalid.
     pub fn read(argv: Argv<'_>) -> Result<HelloOptions<'_>, Vec<u8>> {
         let resp3 = match parse_int(argv.get(1)) {
             _ if argv.len() == 1 => None,
@@ -162,8 +173,8 @@ impl HelloOptions<'_> {
                 options.login = Some((argv.get(at + 1), argv.get(at + 2)));
                 at += 3;
             } else if option.eq_ignore_ascii_case(b"setname") && more >= 1 {
-                if !is_plain(argv.get(at + 1)) {
-                    return Err(NAME_NOT_PLAIN.into());
+                if !is_valid_name(argv.get(at + 1)) {
+                    return Err(INVALID_NAME.into());
                 }
                 options.name = Some(text(argv, at + 1));
                 at += 2;
@@ -178,7 +189,7 @@ impl HelloOptions<'_> {
     }
 }
 
-/// Answers `HELLO` to a client that is logged in.
+/// Applies the `HELLO` options of an authenticated client and writes the reply.
 pub fn hello(client: &mut Client, options: HelloOptions<'_>, reply: &mut Reply<'_>) {
     let resp3 = options.resp3.unwrap_or(client.resp3);
     client.resp3 = resp3;
@@ -203,32 +214,52 @@ pub fn hello(client: &mut Client, options: HelloOptions<'_>, reply: &mut Reply<'
     reply.array(0);
 }
 
-fn answer(reply: &mut Reply<'_>, error: &str) -> Then {
+fn reply_error(reply: &mut Reply<'_>, error: &str) -> SessionAction {
     reply.error(error);
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn client_id(client: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn client_id(
+    client: &mut Client,
+    _: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     reply.int(client.id as i64);
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn client_getname(client: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn client_getname(
+    client: &mut Client,
+    _: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     let name = client.name.as_bytes();
     reply.bulk_or_nil((!name.is_empty()).then_some(name));
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn client_setname(client: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
-    if !is_plain(argv.get(2)) {
-        return answer(reply, NAME_NOT_PLAIN);
+fn client_setname(
+    client: &mut Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
+    if !is_valid_name(argv.get(2)) {
+        return reply_error(reply, INVALID_NAME);
     }
     client.name = text(argv, 2);
     reply.ok();
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn client_setinfo(client: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn client_setinfo(
+    client: &mut Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     let option = argv.get(2);
     let (field, label) = match () {
         () if option.eq_ignore_ascii_case(b"lib-name") => (&mut client.lib_name, "lib-name"),
@@ -236,49 +267,59 @@ fn client_setinfo(client: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Re
         () => {
             let shown = clip(option, usize::MAX);
             reply.error_bytes(&[b"ERR Unrecognized option '".as_slice(), shown, b"'"].concat());
-            return Then::Continue;
+            return SessionAction::Continue;
         }
     };
-    if !is_plain(argv.get(3)) {
+    if !is_valid_name(argv.get(3)) {
         let text = format!("ERR {label} cannot contain spaces, newlines or special characters.");
-        return answer(reply, &text);
+        return reply_error(reply, &text);
     }
     *field = text(argv, 3);
     reply.ok();
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn client_info(client: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn client_info(
+    client: &mut Client,
+    _: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     let now = client.active_at;
     reply.verbatim("txt", client.info().describe(now).as_bytes());
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn client_list(_: &Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<NodeQuery> {
+fn client_list(
+    _: &Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> Option<NodeQuery> {
     let option = |name: &str| argv.get(2).eq_ignore_ascii_case(name.as_bytes());
-    let mut selection = Selection::default();
+    let mut selection = ClientFilter::default();
     match argv.len() {
         2 => {}
         4 if option("type") => selection.of_type = Some(client_type(argv.get(3), reply)?),
         4.. if option("id") => {
             let id = |word| parse_int(word).map(|id| id as u64);
             let Some(mut ids) = argv.from(3).map(id).collect::<Option<Vec<u64>>>() else {
-                return refuse(reply, "ERR Invalid client ID");
+                return reject(reply, "ERR Invalid client ID");
             };
             ids.sort_unstable();
             selection.ids = Some(ids);
         }
-        _ => return refuse(reply, SYNTAX),
+        _ => return reject(reply, SYNTAX),
     }
-    Some(NodeQuery::Ask(Question::Clients, Show::Clients(selection)))
+    Some(NodeQuery::Broadcast(WorkerRequest::Clients, NodeReplyFormat::Clients(selection)))
 }
 
-fn refuse(reply: &mut Reply<'_>, error: &str) -> Option<NodeQuery> {
+fn reject(reply: &mut Reply<'_>, error: &str) -> Option<NodeQuery> {
     reply.error(error);
     None
 }
 
-/// The type of clients that a word names; what is no type is answered.
+/// Parses a client type. Writes an error reply and returns `None` if the type is unknown.
 fn client_type(word: &[u8], reply: &mut Reply<'_>) -> Option<ClientType> {
     let named = ClientType::named(word);
     if named.is_none() {
@@ -290,44 +331,44 @@ fn client_type(word: &[u8], reply: &mut Reply<'_>) -> Option<ClientType> {
 
 fn client_kill(
     client: &Client,
-    _: &Facts,
+    _: &NodeStats,
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> Option<NodeQuery> {
-    let mut selection = Selection::default();
+    let mut selection = ClientFilter::default();
     if argv.len() == 3 {
         selection.address = Some(argv.get(2).to_vec());
-        return Some(NodeQuery::Ask(Question::Kill(selection), Show::Killed));
+        return Some(NodeQuery::Broadcast(WorkerRequest::Kill(selection), NodeReplyFormat::Killed));
     }
     if !argv.len().is_multiple_of(2) {
-        return refuse(reply, SYNTAX);
+        return reject(reply, SYNTAX);
     }
-    selection.but = Some(client.id);
+    selection.except = Some(client.id);
     for at in (2..argv.len()).step_by(2) {
         let (option, value) = (argv.get(at), argv.get(at + 1));
         let is = |name: &str| option.eq_ignore_ascii_case(name.as_bytes());
         match () {
             () if is("id") => match parse_int(value) {
                 Some(id @ 1..) => selection.ids = Some(vec![id as u64]),
-                _ => return refuse(reply, "ERR client-id should be greater than 0"),
+                _ => return reject(reply, "ERR client-id should be greater than 0"),
             },
             () if is("addr") => selection.address = Some(value.to_vec()),
             () if is("laddr") => selection.local_address = Some(value.to_vec()),
             () if is("type") => selection.of_type = Some(client_type(value, reply)?),
             () if is("user") => selection.user = Some(value.to_vec()),
             () if is("skipme") && value.eq_ignore_ascii_case(b"yes") => {
-                selection.but = Some(client.id);
+                selection.except = Some(client.id);
             }
-            () if is("skipme") && value.eq_ignore_ascii_case(b"no") => selection.but = None,
-            () => return refuse(reply, SYNTAX),
+            () if is("skipme") && value.eq_ignore_ascii_case(b"no") => selection.except = None,
+            () => return reject(reply, SYNTAX),
         }
     }
-    Some(NodeQuery::Ask(Question::Kill(selection), Show::Sum))
+    Some(NodeQuery::Broadcast(WorkerRequest::Kill(selection), NodeReplyFormat::Sum))
 }
 
 fn client_pause(
     client: &Client,
-    _: &Facts,
+    _: &NodeStats,
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> Option<NodeQuery> {
@@ -336,57 +377,71 @@ fn client_pause(
         3 => false,
         4 if mode.eq_ignore_ascii_case(b"write") => true,
         4 if mode.eq_ignore_ascii_case(b"all") => false,
-        4 => return refuse(reply, "ERR CLIENT PAUSE mode must be WRITE or ALL"),
+        4 => return reject(reply, "ERR CLIENT PAUSE mode must be WRITE or ALL"),
         _ => {
             super::wrong_subcommand("client", argv.get(1), reply);
             return None;
         }
     };
     match parse_int(argv.get(2)) {
-        None => refuse(reply, "ERR timeout is not an integer or out of range"),
-        Some(..0) => refuse(reply, "ERR timeout is negative"),
+        None => reject(reply, "ERR timeout is not an integer or out of range"),
+        Some(..0) => reject(reply, "ERR timeout is negative"),
         Some(ms) => {
             let until = Millis(client.active_at.0.saturating_add(ms as u64));
-            Some(NodeQuery::Ask(Question::Pause { until, writes_only }, Show::Ok))
+            Some(NodeQuery::Broadcast(
+                WorkerRequest::Pause { until, writes_only },
+                NodeReplyFormat::Ok,
+            ))
         }
     }
 }
 
-fn client_unpause(_: &Client, _: &Facts, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Ask(Question::Unpause, Show::Ok))
+fn client_unpause(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
+    Some(NodeQuery::Broadcast(WorkerRequest::Unpause, NodeReplyFormat::Ok))
 }
 
-/// `NO-EVICT` and `NO-TOUCH`: connections and keys are not evicted, so either way is right.
-fn client_switch(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+/// Implements `CLIENT NO-EVICT` and `CLIENT NO-TOUCH` as no-ops, because neither connections nor
+/// keys are ever evicted.
+fn client_switch(
+    _: &mut Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     let word = argv.get(2);
     match word.eq_ignore_ascii_case(b"on") || word.eq_ignore_ascii_case(b"off") {
         true => reply.ok(),
         false => reply.error(SYNTAX),
     }
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn client_reply(client: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn client_reply(
+    client: &mut Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     let word = argv.get(2);
     match () {
         () if word.eq_ignore_ascii_case(b"on") => {
-            client.answers = ReplyMode::On;
+            client.reply_mode = ReplyMode::On;
             reply.ok();
         }
-        () if word.eq_ignore_ascii_case(b"off") => client.answers = ReplyMode::Off,
+        () if word.eq_ignore_ascii_case(b"off") => client.reply_mode = ReplyMode::Off,
         () if word.eq_ignore_ascii_case(b"skip") => {
-            if client.answers != ReplyMode::Off {
-                client.answers = ReplyMode::SkipNext;
+            if client.reply_mode != ReplyMode::Off {
+                client.reply_mode = ReplyMode::SkipNext;
             }
         }
         () => reply.error(SYNTAX),
     }
-    Then::Continue
+    SessionAction::Continue
 }
 
 fn client_unblock(
     _: &Client,
-    _: &Facts,
+    _: &NodeStats,
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> Option<NodeQuery> {
@@ -396,18 +451,21 @@ fn client_unblock(
         _ if argv.len() > 4
             || argv.len() == 4 && !by_error && !reason.eq_ignore_ascii_case(b"timeout") =>
         {
-            refuse(reply, "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
+            reject(reply, "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
         }
-        None => refuse(reply, NOT_AN_INTEGER),
+        None => reject(reply, NOT_AN_INTEGER),
         Some(id) => {
-            // No client has a number below 1.
+            // Client ids start at 1, so 0 matches no client.
             let client = u64::try_from(id).unwrap_or(0);
-            Some(NodeQuery::Ask(Question::Unblock { client, by_error }, Show::Sum))
+            Some(NodeQuery::Broadcast(
+                WorkerRequest::Unblock { client, by_error },
+                NodeReplyFormat::Sum,
+            ))
         }
     }
 }
 
-fn client_help(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn client_help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     super::help("CLIENT", CLIENT, reply);
-    Then::Continue
+    SessionAction::Continue
 }

@@ -1,50 +1,54 @@
-//! What `COMMAND INFO`, `GETKEYS` and `GETKEYSANDFLAGS` tell of a command: its row, and what it
-//! does with each of its keys in the words of Redis 7's key specifications.
+//! Command metadata for `COMMAND INFO`, `COMMAND GETKEYS` and `COMMAND GETKEYSANDFLAGS`, including
+//! Redis 7's key specifications.
 //!
-//! Proxies and clients route and authorise by these, so they are Redis's to the letter. The tips are
-//! too, but for those that would have a proxy ask every node and add up the answers: any node answers
-//! for all here.
+//! Proxies and clients use the key specifications for routing and authorisation, so they match
+//! Redis's exactly. The command tips also match, except for tips that make a proxy query every
+//! shard and aggregate the replies. These are omitted because any Quorate node replies for the
+//! whole cluster.
 
 use super::argv::Argv;
-use super::client::{Client, Then};
-use super::facts::Facts;
+use super::client::{Client, SessionAction};
 use super::reply::Reply;
 use super::sort;
 use super::spec::{self, CommandGroup, Keys, NO_KEYS, READONLY, SORTS, Spec};
+use super::stats::NodeStats;
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::{Batch, OpHead};
 use quorate_store::number::parse_int;
 
-/// What is done with a run of keys.
+/// A key specification: the position of a group of keys among the arguments, and how the command
+/// accesses them.
 #[derive(Clone, Copy)]
 struct KeySpec {
-    /// What Redis's documentation adds.
+    /// The `notes` field, copied from Redis. Empty if there is none.
     note: &'static str,
     flags: &'static [&'static str],
-    place: KeyPlace,
+    place: KeyPosition,
 }
 
-/// Where a run of keys is.
+/// The position of a group of keys among a command's arguments.
 #[derive(Clone, Copy)]
-enum KeyPlace {
-    /// At these words.
-    Words(Keys),
-    /// Behind the word at this place, which tells their number.
+enum KeyPosition {
+    /// The keys are at fixed argument positions.
+    Range(Keys),
+    /// The keys follow a `numkeys` argument at this index.
     Counted(i16),
-    /// Behind a keyword that is looked for from a word on: one key, or the first half of what follows.
-    Behind(&'static str, i16, KeyRun),
-    /// Only the command itself can tell.
+    /// The keys follow a keyword, which is searched for from the given index. They are either one
+    /// argument or the first half of the remaining arguments.
+    AfterKeyword(&'static str, i16, KeywordKeys),
+    /// The position cannot be determined without command-specific parsing.
     Unknown,
 }
 
-/// How many keys follow a keyword.
+/// The number of keys that follow a keyword.
 #[derive(Clone, Copy, PartialEq)]
-enum KeyRun {
+enum KeywordKeys {
     One,
     HalfOfAll,
 }
 
-// What is done with a key, from looking whether it is there to what the arguments say.
+// Key specification flags, from an existence check (`LOOK`) to access that depends on the arguments
+// (`VARIES`).
 const LOOK: &[&str] = &["RO"];
 const READ: &[&str] = &["RO", "access"];
 const ALTER: &[&str] = &["RW", "update"];
@@ -66,28 +70,28 @@ const WORST_WRITES: &str =
 const WORST_READS: &str =
     "We cannot tell how the keys will be used so we assume the worst, RO and ACCESS";
 
-/// What a command does with its keys, run by run.
+/// Returns a command's key specifications.
 fn key_specs(spec: &Spec) -> Vec<KeySpec> {
-    let all = |flags| KeySpec { note: "", flags, place: KeyPlace::Words(spec.keys) };
+    let all = |flags| KeySpec { note: "", flags, place: KeyPosition::Range(spec.keys) };
     let noted = |note, flags| vec![KeySpec { note, ..all(flags) }];
     let at = |flags, first: i16, last: i16| KeySpec {
         note: "",
         flags,
-        place: KeyPlace::Words(Keys { first, last, step: 1 }),
+        place: KeyPosition::Range(Keys { first, last, step: 1 }),
     };
-    let counted = |flags, at| KeySpec { note: "", flags, place: KeyPlace::Counted(at) };
+    let counted = |flags, at| KeySpec { note: "", flags, place: KeyPosition::Counted(at) };
     let behind = |flags, word, from, run| KeySpec {
         note: "",
         flags,
-        place: KeyPlace::Behind(word, from, run),
+        place: KeyPosition::AfterKeyword(word, from, run),
     };
-    let unknown = |note, flags| KeySpec { note, flags, place: KeyPlace::Unknown };
+    let unknown = |note, flags| KeySpec { note, flags, place: KeyPosition::Unknown };
     match spec.name {
         "sintercard" | "zintercard" | "zinter" | "zunion" | "zdiff" => vec![counted(READ, 1)],
         "lmpop" | "zmpop" => vec![counted(TAKE, 1)],
         "blmpop" | "bzmpop" => vec![counted(TAKE, 2)],
-        "xread" => vec![behind(READ, "STREAMS", 1, KeyRun::HalfOfAll)],
-        "xreadgroup" => vec![behind(READ, "STREAMS", 4, KeyRun::HalfOfAll)],
+        "xread" => vec![behind(READ, "STREAMS", 1, KeywordKeys::HalfOfAll)],
+        "xreadgroup" => vec![behind(READ, "STREAMS", 4, KeywordKeys::HalfOfAll)],
         "eval" | "fcall" => vec![KeySpec { note: WORST_WRITES, ..counted(CHANGE, 2) }],
         "eval_ro" | "fcall_ro" => vec![KeySpec { note: WORST_READS, ..counted(READ, 2) }],
         "evalsha" => vec![counted(CHANGE, 2)],
@@ -98,7 +102,7 @@ fn key_specs(spec: &Spec) -> Vec<KeySpec> {
         }
         "georadius" | "georadiusbymember" => {
             let from = -spec.arity;
-            let store = |word| behind(REPLACE, word, from, KeyRun::One);
+            let store = |word| behind(REPLACE, word, from, KeywordKeys::One);
             vec![at(READ, 1, 1), store("STORE"), store("STOREDIST")]
         }
         "hstrlen" | "llen" | "scard" | "xlen" | "zcard" | "hlen" | "hexists" | "sismember" => {
@@ -157,7 +161,7 @@ const EACH_NODE_OK: &[&str] = &["request_policy:all_nodes", "response_policy:all
 const EACH_NODE: &[&str] =
     &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"];
 
-/// What proxies and clients may want to know besides.
+/// Returns a command's tips, which are hints for proxies and clients about routing and determinism.
 fn tips(full_name: &str) -> &'static [&'static str] {
     match full_name {
         "client|info"
@@ -209,7 +213,7 @@ fn tips(full_name: &str) -> &'static [&'static str] {
     }
 }
 
-/// A command's entry in `COMMAND`: ten fields since Redis 7.0.
+/// Writes a command's entry in the `COMMAND` reply, which has ten fields since Redis 7.0.
 pub(super) fn describe(spec: &Spec, name: &str, reply: &mut Reply<'_>) {
     let Keys { first, last, step } = spec.keys;
     reply.array(10);
@@ -249,58 +253,60 @@ fn describe_keys(spec: &KeySpec, reply: &mut Reply<'_>) {
     }
     reply.bulk(b"flags");
     simple_set(spec.flags.iter().copied(), reply);
-    let search = |reply: &mut Reply<'_>, label: &str, kind: &str, fields: &[(&str, KeyNumber)]| {
-        reply.bulk(label.as_bytes());
-        reply.map(2);
-        reply.bulk(b"type");
-        reply.bulk(kind.as_bytes());
-        reply.bulk(b"spec");
-        reply.map(fields.len());
-        for (name, value) in fields {
-            reply.bulk(name.as_bytes());
-            match value {
-                KeyNumber::Number(number) => reply.int((*number).into()),
-                KeyNumber::Word(word) => reply.bulk(word.as_bytes()),
+    let search =
+        |reply: &mut Reply<'_>, label: &str, kind: &str, fields: &[(&str, KeySpecValue)]| {
+            reply.bulk(label.as_bytes());
+            reply.map(2);
+            reply.bulk(b"type");
+            reply.bulk(kind.as_bytes());
+            reply.bulk(b"spec");
+            reply.map(fields.len());
+            for (name, value) in fields {
+                reply.bulk(name.as_bytes());
+                match value {
+                    KeySpecValue::Number(number) => reply.int((*number).into()),
+                    KeySpecValue::Word(word) => reply.bulk(word.as_bytes()),
+                }
             }
-        }
-    };
-    use KeyNumber::{Number, Word};
+        };
+    use KeySpecValue::{Number, Word};
     let range = |last, step, limit| {
         [("lastkey", Number(last)), ("keystep", Number(step)), ("limit", Number(limit))]
     };
     match spec.place {
-        KeyPlace::Words(Keys { first, last, step }) => {
+        KeyPosition::Range(Keys { first, last, step }) => {
             search(reply, "begin_search", "index", &[("index", Number(first))]);
-            // Counted from the first key, unless it counts from the end.
+            // `lastkey` is relative to the first key, unless it is negative and counts from the
+            // end.
             let last = if last < 0 { last } else { last - first };
             search(reply, "find_keys", "range", &range(last, step, 0));
         }
-        KeyPlace::Counted(at) => {
+        KeyPosition::Counted(at) => {
             search(reply, "begin_search", "index", &[("index", Number(at))]);
             let fields =
                 [("keynumidx", Number(0)), ("firstkey", Number(1)), ("keystep", Number(1))];
             search(reply, "find_keys", "keynum", &fields);
         }
-        KeyPlace::Behind(word, from, run) => {
+        KeyPosition::AfterKeyword(word, from, run) => {
             let fields = [("keyword", Word(word)), ("startfrom", Number(from))];
             search(reply, "begin_search", "keyword", &fields);
-            let (last, limit) = if run == KeyRun::One { (0, 0) } else { (-1, 2) };
+            let (last, limit) = if run == KeywordKeys::One { (0, 0) } else { (-1, 2) };
             search(reply, "find_keys", "range", &range(last, 1, limit));
         }
-        KeyPlace::Unknown => {
+        KeyPosition::Unknown => {
             search(reply, "begin_search", "unknown", &[]);
             search(reply, "find_keys", "unknown", &[]);
         }
     }
 }
 
-/// A value in the description of a run of keys.
-enum KeyNumber {
+/// A field value in the reply for a key specification.
+enum KeySpecValue {
     Number(i16),
     Word(&'static str),
 }
 
-/// Whether a `BITFIELD` has operations that only read and no others; what is none counts as other.
+/// Returns whether a `BITFIELD` request is read-only. An invalid subcommand counts as a write.
 fn only_gets(argv: Argv<'_>) -> bool {
     let mut at = 2;
     while at < argv.len() {
@@ -315,7 +321,7 @@ fn only_gets(argv: Argv<'_>) -> bool {
     true
 }
 
-/// What a command does with its key, where that depends on its options.
+/// Returns the key flags of a request if they depend on its options, as for `SET` and `BITFIELD`.
 fn narrowed(spec: &Spec, argv: Argv<'_>) -> Option<&'static [&'static str]> {
     match spec.name {
         "set" if argv.from(3).any(|word| word.eq_ignore_ascii_case(b"get")) => Some(CHANGE),
@@ -326,26 +332,26 @@ fn narrowed(spec: &Spec, argv: Argv<'_>) -> Option<&'static [&'static str]> {
     }
 }
 
-/// What is done with a key's value, as access rules see it.
+/// The ACL permissions that a command needs on a key's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyUse(u8);
 
 impl KeyUse {
-    /// Nothing: its type or its length is told, say.
+    /// No permission. The command reads only metadata, such as the type or length.
     pub const NONE: KeyUse = KeyUse(0);
-    /// Some of it is told or copied.
+    /// The command returns or copies data from the value.
     pub const READ: KeyUse = KeyUse(1);
-    /// It is changed.
+    /// The command modifies the value.
     pub const WRITE: KeyUse = KeyUse(2);
-    /// Both.
+    /// The command both reads and modifies the value.
     pub const BOTH: KeyUse = KeyUse(3);
 
-    /// This and another use.
+    /// Returns the union of both permission sets.
     pub fn and(self, other: KeyUse) -> KeyUse {
         KeyUse(self.0 | other.0)
     }
 
-    /// Whether it includes another use.
+    /// Returns whether `self` includes all permissions of `other`.
     #[inline]
     pub fn covers(self, other: KeyUse) -> bool {
         self.0 & other.0 == other.0
@@ -360,25 +366,27 @@ impl KeyUse {
     }
 }
 
-/// The most that a command does with its first key, and with the others.
+/// Returns the maximum permissions that a command can need on its first key and on its remaining
+/// keys.
 pub fn key_uses(spec: &Spec) -> (KeyUse, KeyUse) {
     let runs = key_specs(spec);
     let of = |run: Option<&KeySpec>| run.map_or(KeyUse::BOTH, |run| KeyUse::of(run.flags));
     (of(runs.first()), of(runs.last()))
 }
 
-/// What a request does with its first key, where that depends on its options.
+/// Returns the permissions that a request needs on its first key, if they depend on its options.
 pub fn narrowed_use(spec: &Spec, argv: Argv<'_>) -> Option<KeyUse> {
     narrowed(spec, argv).map(KeyUse::of)
 }
 
-/// Visits the keys that a request will lock, or declares for its script.
+/// Visits the keys that a request will lock, or that it declares for a script.
 pub fn visit_keys(spec: &Spec, argv: Argv<'_>, visit: &mut dyn FnMut(&[u8])) {
     if let Some(callee) = spec.callee() {
         let count = callee.keys(argv.get(2), argv.len().saturating_sub(3)).unwrap_or(0);
         return argv.from(3).take(count).for_each(visit);
     }
-    let Some((code, reach)) = spec.data().and_then(|data| Some((data.code, data.reach?))) else {
+    let Some((code, reach)) = spec.data().and_then(|data| Some((data.code, data.visit_keys?)))
+    else {
         return spec.keys.positions(argv.len()).for_each(|at| visit(argv.get(at)));
     };
     let mut batch = Batch::new();
@@ -386,78 +394,85 @@ pub fn visit_keys(spec: &Spec, argv: Argv<'_>, visit: &mut dyn FnMut(&[u8])) {
     reach(TableIndex::default(), batch.op(0).args, &mut |_, key| visit(key));
 }
 
-/// The part of a request that reads the values of keys which it does not name, if any does.
+/// Returns the name of the option or feature through which a request reads keys that are not in its
+/// arguments, such as a `SORT` pattern or a backup. Returns `None` if there is none.
 pub fn unnamed_keys(spec: &Spec, argv: Argv<'_>) -> Option<&'static str> {
     match (spec.doc.group, spec.name) {
         (CommandGroup::Cluster, "backup" | "image") => Some("A backup"),
-        _ if spec.flags & SORTS != 0 => sort::roaming_option(argv),
+        _ if spec.flags & SORTS != 0 => sort::dynamic_key_option(argv),
         _ => None,
     }
 }
 
-/// The keys of a request and what is done with each.
+/// Returns the keys of a request with their flags, or `None` if the arguments are invalid.
 fn keys_of<'a>(spec: &Spec, argv: Argv<'a>) -> Option<Vec<(&'a [u8], &'static [&'static str])>> {
     let flags = |flags| narrowed(spec, argv).unwrap_or(flags);
     let mut keys = Vec::new();
     for run in key_specs(spec) {
         match run.place {
-            KeyPlace::Words(place) => {
-                // To Redis, a run of keys without any is a mistake: `PFMERGE` may have no sources.
+            KeyPosition::Range(place) => {
+                // Redis treats a key specification that matches no key as an error, for example
+                // `PFMERGE` without sources.
                 place.positions(argv.len()).next()?;
                 let argv = place.positions(argv.len()).map(|at| argv.get(at));
                 keys.extend(argv.map(|key| (key, flags(run.flags))));
             }
-            KeyPlace::Counted(at) => {
+            KeyPosition::Counted(at) => {
                 let at = at as usize;
                 let number = usize::try_from(parse_int(argv.get(at))?).ok()?;
                 let number = (1..argv.len() - at).contains(&number).then_some(number)?;
                 keys.extend(argv.from(at + 1).take(number).map(|key| (key, flags(run.flags))));
             }
-            KeyPlace::Behind(word, from, run_of) => {
+            KeyPosition::AfterKeyword(word, from, run_of) => {
                 let is_it = |at: &usize| argv.get(*at).eq_ignore_ascii_case(word.as_bytes());
                 let behind = (from as usize..argv.len()).find(is_it).map(|at| at + 1);
                 let first = behind.filter(|first| *first < argv.len());
-                // Streams have to be there; a key to store to need not.
-                if first.is_none() && matches!(run_of, KeyRun::HalfOfAll) {
+                // `STREAMS` is mandatory, but `STORE` and `STOREDIST` are optional.
+                if first.is_none() && matches!(run_of, KeywordKeys::HalfOfAll) {
                     return None;
                 }
                 let number = |first| match run_of {
-                    KeyRun::One => 1,
-                    KeyRun::HalfOfAll => (argv.len() - first) / 2,
+                    KeywordKeys::One => 1,
+                    KeywordKeys::HalfOfAll => (argv.len() - first) / 2,
                 };
                 keys.extend(first.into_iter().flat_map(|first| {
                     argv.from(first).take(number(first)).map(|key| (key, flags(run.flags)))
                 }));
             }
-            // The last of several STOREs counts.
-            KeyPlace::Unknown if run.note == STORE => {
+            // If `STORE` is repeated, the last one applies.
+            KeyPosition::Unknown if run.note == STORE => {
                 let mut stores = (2..argv.len().saturating_sub(1))
                     .filter(|at| argv.get(*at).eq_ignore_ascii_case(b"store"));
                 keys.extend(stores.next_back().map(|at| (argv.get(at + 1), run.flags)));
             }
-            KeyPlace::Unknown => {}
+            KeyPosition::Unknown => {}
         }
     }
     Some(keys)
 }
 
-pub(super) fn getkeys(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+pub(super) fn getkeys(
+    _: &mut Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     let argv = argv.tail(2);
-    if let Some(keys) = keys_asked(argv, reply) {
+    if let Some(keys) = keys_or_error(argv, reply) {
         reply.array(keys.len());
         keys.iter().for_each(|(key, _)| reply.bulk(key));
     }
-    Then::Continue
+    SessionAction::Continue
 }
 
 pub(super) fn getkeysandflags(
     _: &mut Client,
-    _: &Facts,
+    _: &NodeStats,
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
-) -> Then {
+) -> SessionAction {
     let argv = argv.tail(2);
-    if let Some(keys) = keys_asked(argv, reply) {
+    if let Some(keys) = keys_or_error(argv, reply) {
         reply.array(keys.len());
         for (key, flags) in keys {
             reply.array(2);
@@ -465,11 +480,12 @@ pub(super) fn getkeysandflags(
             simple_set(flags.iter().copied(), reply);
         }
     }
-    Then::Continue
+    SessionAction::Continue
 }
 
-/// The keys of a request, and what is done with each; one that has none is answered.
-fn keys_asked<'a>(
+/// Returns the keys of a request with their flags. Writes an error reply and returns `None` if the
+/// request is invalid or the command takes no keys.
+fn keys_or_error<'a>(
     argv: Argv<'a>,
     reply: &mut Reply<'_>,
 ) -> Option<Vec<(&'a [u8], &'static [&'static str])>> {
@@ -478,7 +494,7 @@ fn keys_asked<'a>(
         Some(spec) if key_specs(spec).is_empty() => {
             reply.error("ERR The command has no key arguments");
         }
-        Some(spec) if !spec.admits(argv.len()) => {
+        Some(spec) if !spec.accepts_arity(argv.len()) => {
             reply.error("ERR Invalid number of arguments specified for command");
         }
         Some(spec) => {

@@ -1,26 +1,27 @@
-//! Floating-point numbers as clients write them, and as Redis 7.0 answers them: what C's `strtod` reads
-//! and `printf` writes with `%.17g`. Scores are such numbers.
+//! Parsing and formatting of `f64` values, such as sorted set scores, compatible with Redis 7.0.
+//! Parsing follows C's `strtod`, and formatting follows `printf` with `%.17g`.
 
 use super::float::Float;
 
-/// Digits that tell every number from its neighbours.
+/// The number of significant digits that identifies any `f64` uniquely.
 const DIGITS: i32 = 17;
-/// Integers below this are written with all their digits.
+/// Integers of smaller magnitude are formatted without an exponent.
 const WHOLE_MAX: f64 = 1e17;
 
-/// Reads a number, the whole text of it. What is too great or too small for one is none.
+/// Parses all of `text` as a number. Returns `None` for invalid text, NaN, overflow, and underflow
+/// to zero.
 pub(crate) fn parse(text: &[u8]) -> Option<f64> {
     let number = read(text)?;
     let in_range = match number {
-        0.0 => !has_digit_but_zero(text),
+        0.0 => !has_nonzero_digit(text),
         _ if number.is_infinite() => !text.iter().any(u8::is_ascii_digit),
         _ => true,
     };
     in_range.then_some(number)
 }
 
-/// Reads the end of a range of scores. Redis looks at these less closely: blanks may stand before the
-/// number, a zero byte ends it, no text at all is zero, and what is too great is infinite.
+/// Parses a bound of a score range. Redis is more lenient here: leading whitespace is skipped, a
+/// NUL byte ends the number, empty text is zero, and overflow yields infinity.
 pub(crate) fn parse_bound(text: &[u8]) -> Option<f64> {
     let text = text.split(|&byte| byte == 0).next().unwrap_or_default();
     if text.is_empty() {
@@ -40,13 +41,14 @@ fn read(text: &[u8]) -> Option<f64> {
     (!f64::is_nan(number)).then_some(number)
 }
 
-/// Whether a number that was read as zero is too small rather than zero.
-fn has_digit_but_zero(text: &[u8]) -> bool {
+/// Returns whether the significand has a non-zero digit, which distinguishes underflow from a true
+/// zero.
+fn has_nonzero_digit(text: &[u8]) -> bool {
     let before_power = text.iter().take_while(|byte| !matches!(byte, b'e' | b'E' | b'p' | b'P'));
     before_power.into_iter().any(|byte| (b'1'..=b'9').contains(byte))
 }
 
-/// Writes a number.
+/// Formats a number as `%.17g` does.
 pub(crate) fn format(number: f64) -> String {
     if number.is_nan() {
         return "nan".into();
@@ -60,7 +62,7 @@ pub(crate) fn format(number: f64) -> String {
     if number.abs() < WHOLE_MAX && number.fract() == 0.0 {
         return itoa::Buffer::new().format(number as i64).into();
     }
-    // One digit, a point, sixteen digits, the power of ten.
+    // Scientific notation with one digit before the point and sixteen after it.
     let scientific = format!("{number:.*e}", DIGITS as usize - 1);
     let (digits, power) = scientific.split_once('e').unwrap_or((&scientific, "0"));
     let (sign, digits) = digits.strip_prefix('-').map_or(("", digits), |digits| ("-", digits));
@@ -90,7 +92,7 @@ pub(crate) fn format(number: f64) -> String {
 mod tests {
     use super::*;
 
-    /// What `printf "%.17g"` says.
+    /// The expected strings are the output of `printf "%.17g"`.
     #[test]
     fn numbers_are_written_as_c_writes_them() {
         let cases = [

@@ -1,17 +1,17 @@
-//! `DUMP` and `RESTORE`: a value as bytes that say what they are.
+//! `DUMP` and `RESTORE`, which serialise a value to a self-describing payload and back.
 //!
-//! A payload is laid out as Redis's ([`payload`](mod@payload)), so what one of the two has dumped the
-//! other can restore. The forms are those that Redis 7.0 writes ([`mod@write`]), byte for byte where the
-//! order of elements is defined; those of older and newer versions are read too ([`dumped`]).
+//! Payloads use Redis's layout ([`payload`](mod@payload)), so each server can restore the other's
+//! dumps. `DUMP` writes the formats of Redis 7.0 ([`mod@write`]), byte for byte where the order of
+//! elements is defined. `RESTORE` also reads the formats of older and newer versions ([`dumped`]).
 //!
 //! ```text
 //! DUMP      a value --write--> payload
 //! RESTORE   payload --dumped--> elements --build--> a value
 //! ```
 //!
-//! `RESTORE` accepts only Redis's formats, and rebuilds each value element by element. Backups use two
-//! *native* formats, which preserve encodings and have no size limit ([`backup`]). Only `RESTORE-NATIVE`
-//! accepts those, and only administrators may call it.
+//! `RESTORE` accepts only Redis's formats, and rebuilds each value element by element. Backups use
+//! two *native* formats, which preserve encodings and have no size limit ([`backup`]). Only
+//! `RESTORE-NATIVE` accepts the native formats, and only administrators may call it.
 
 pub mod backup;
 mod build;
@@ -24,18 +24,18 @@ mod libraries;
 mod listpack;
 mod lzf;
 mod payload;
+#[cfg(test)]
+mod round_trip;
 mod stream;
 mod strings;
-#[cfg(test)]
-mod survival;
 #[cfg(test)]
 mod tests;
 mod write;
 
 use super::Call;
 use super::spec::{
-    ADMIN, ANSWERS_VALUES, CommandGroup, DANGEROUS, DENYOOM, Doc, GOES_THROUGH, KEY, READONLY,
-    STRETCHES, Spec, Split, WRITE, data,
+    ADMIN, CommandGroup, DANGEROUS, DENYOOM, Doc, GROWS_VALUES, KEY, READONLY, RETURNS_VALUES,
+    SCANS_VALUES, Spec, Split, WRITE, data,
 };
 use super::{NOT_AN_INTEGER, SYNTAX};
 use build::build;
@@ -62,33 +62,37 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "dump", arity: 2, flags: READONLY | ANSWERS_VALUES, keys: KEY, run: data(68, dump, Split::Single),
+    Spec { name: "dump", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(68, dump, Split::Single),
         doc: doc("2.6.0", "Serialises a key's value, with a version and a checksum.", "key") },
-    Spec { name: "restore", arity: -4, flags: WRITE | DENYOOM | DANGEROUS | STRETCHES | GOES_THROUGH, keys: KEY, run: data(70, restore, Split::Single),
+    Spec { name: "restore", arity: -4, flags: WRITE | DENYOOM | DANGEROUS | GROWS_VALUES | SCANS_VALUES, keys: KEY, run: data(70, restore, Split::Single),
         doc: doc("2.6.0", "Makes a key of a serialised value.",
             "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]") },
-    // Code 69 was RESTORE when that command accepted all formats. Logs of that time replay through this row.
+    // Code 69 was `RESTORE` when that command accepted all formats. Logs from that time replay
+    // through this spec.
     Spec { name: "restore-native", arity: -4, flags: WRITE | DENYOOM | ADMIN, keys: KEY, run: data(69, restore_native, Split::Single),
         doc: Doc { group: CommandGroup::Cluster, ..doc("7.0.0", "Creates a key from a value in a backup.",
             "key ttl payload [MORE payload ...] [REPLACE] [ABSTTL]") } },
 ];
 
-/// The longest value that is restored: as long as one that comes as an argument may be. A payload of a
-/// few megabytes can tell of many times as much, which is made in one turn of every replica.
+/// The maximum decompressed size of a restored value in bytes, equal to the size limit of an
+/// argument. A payload of a few megabytes can expand to many times its size, and every replica
+/// builds the value in one uninterrupted step.
 const RESTORED_BYTES_MAX: usize = 64 << 20;
 
-/// A type that Redis does not have: the number of an encoding follows, and the content.
+/// The native payload type for a whole value, followed by the encoding number and the content.
+/// Redis does not have this type.
 const ENCODED: u8 = 0xf0;
 
-/// Another one: a piece of a large collection. The number of its encoding, how far the collection was
-/// before, in eight bytes, and the piece follow.
+/// The native payload type for one piece of a large collection. It is followed by the encoding
+/// number, the collection's progress before this piece (8 bytes), and the piece.
 const PIECE: u8 = 0xf1;
 
-/// What is wrong with a payload.
+/// The errors for an invalid payload.
 const BAD_FOOTER: &str = "ERR DUMP payload version or checksum are wrong";
 const BAD_DATA: &str = "ERR Bad data format";
 
-/// A value as it is encoded here, as a payload for `RESTORE-NATIVE`. Redis does not know the type.
+/// Serialises a value in its internal encoding, as a payload for `RESTORE-NATIVE`. Redis cannot
+/// read this payload.
 fn payload(value: Value<'_>) -> Vec<u8> {
     let mut payload = PayloadWriter::new(ENCODED, value.bytes() + 1);
     payload.raw(&[value.encoding().number()]);
@@ -99,8 +103,8 @@ fn payload(value: Value<'_>) -> Vec<u8> {
     payload.finish()
 }
 
-/// A large collection as payloads of about so many bytes, which make it when they are restored under one
-/// key, in their order. One that comes again changes nothing.
+/// Splits a large collection into payloads of about `bytes` bytes each. Restoring them in order
+/// under one key rebuilds the collection. Restoring a piece again has no effect.
 fn pieces(large: &Large, bytes: usize) -> impl Iterator<Item = Vec<u8>> {
     let encoding = large.encoding();
     let mut made = Large::new(encoding, KeyHasher::unseeded());
@@ -142,8 +146,9 @@ pub(super) fn joined(args: Args<'_>, first: usize) -> (Cow<'_, [u8]>, usize) {
     (bytes, at)
 }
 
-/// Carries out a `RESTORE` of a piece; nothing if the payload is none.
-fn take_piece(call: &mut Call<'_>, payload: &[u8]) -> Option<Result<(), &'static str>> {
+/// Restores one piece of a large collection. Returns `None` if the payload is not a piece or has an
+/// invalid footer.
+fn restore_piece(call: &mut Call<'_>, payload: &[u8]) -> Option<Result<(), &'static str>> {
     payload.first().filter(|code| **code == PIECE)?;
     let mut payload = PayloadReader::open(payload).ok()?;
     payload.byte()?;
@@ -157,7 +162,7 @@ fn take_piece(call: &mut Call<'_>, payload: &[u8]) -> Option<Result<(), &'static
     Some(taken.map_err(|_| BAD_DATA))
 }
 
-/// The value of a payload.
+/// Validates a payload and decodes its value.
 fn deserialise(
     payload: &[u8],
     formats: Formats,
@@ -174,28 +179,28 @@ fn deserialise(
             .map(|encoding| ValueBuf::Encoded(encoding, payload.rest().to_vec()))
             .filter(|value| value.bytes() <= VALUE_BYTES_MAX)
             .map(|value| tables.apply_thresholds(value.unpacked(tables.hasher())))
-            .filter(|value| !is_hollow(value.borrow())),
+            .filter(|value| !is_empty_collection(value.borrow())),
         Some(code) => Dumped::read(code, &mut payload).and_then(|value| build(value, tables)),
         None => None,
     };
     value.ok_or(BAD_DATA)
 }
 
-/// Whether it is a collection without elements, which no key holds.
-fn is_hollow(value: Value<'_>) -> bool {
+/// Returns whether the value is an empty collection, which must never be stored under a key.
+fn is_empty_collection(value: Value<'_>) -> bool {
     match value {
         Value::Encoded(encoding, _) if encoding.is_string() => false,
         Value::Encoded(Encoding::IntSet, content) => IntSet::new(content).is_empty(),
         Value::Encoded(_, content) => Packed::new(content).is_empty(),
-        // A stream without entries is one.
+        // An empty stream is a valid value.
         Value::Large(Large::Stream(_)) => false,
         Value::Large(large) => large.is_empty(),
     }
 }
 
-/// How long `RESTORE` makes its key's value if that is more than its payload; 0 if it is not, or that
-/// is not to be.
-pub(super) fn reach(args: Args<'_>) -> usize {
+/// Returns the decompressed size in bytes of the value that a `RESTORE` creates. Returns 0 if the
+/// value is no larger than its payload, or if the payload is malformed or exceeds the size limit.
+pub(super) fn expanded_len(args: Args<'_>) -> usize {
     let payload = args.get(2);
     let mut reader = PayloadReader::new(payload);
     let code = reader.byte().filter(|code| *code < ENCODED);
@@ -280,7 +285,7 @@ fn restore_from(call: &mut Call<'_>, formats: Formats) {
         _ => return call.reply.error("ERR invalid expire time in 'restore' command"),
     };
     if formats == Formats::RedisAndNative {
-        match take_piece(call, &payload) {
+        match restore_piece(call, &payload) {
             None => {}
             Some(Ok(())) => return call.reply.ok(),
             Some(Err(error)) => return call.reply.error(error),
@@ -296,7 +301,7 @@ fn restore_from(call: &mut Call<'_>, formats: Formats) {
     }
     if let Some(idle) = options.idle {
         let used = (call.now.0 / 1000).saturating_sub(idle) as u32;
-        call.tables.set_used(call.table, call.hash, call.args.get(0), used);
+        call.tables.set_last_access(call.table, call.hash, call.args.get(0), used);
     }
     call.reply.ok();
 }

@@ -1,39 +1,43 @@
-//! What a script has done, as operations for the log. Replicas never run Lua.
+//! Script effects: the writes of a script, encoded as operations for the log. Replicas apply the
+//! effects and never run Lua.
 //!
-//! An effect is a command that the script has called, with the stamp at which it ran on a copy of its keys.
-//! The keys do not change in between, so at that stamp it does the same again. Where values have moved
-//! between partitions, the effect is the new state of a key.
+//! An effect is a command that the script called, with the timestamp at which it ran on a copy of
+//! its keys. The keys do not change before the effect is applied, so replaying the command at that
+//! timestamp gives the same result. If values moved between partitions, the effect carries the
+//! key's new state instead.
+//!
+//! The first argument of an effect is a 10-byte header. Sizes are in bytes:
 //!
 //! ```text
-//! | stamp, 8 | code, 2 |  the command's arguments ..
-//! | stamp, 8 | STATE   |  key | events | expiry, 0 or 8 | encoding and content, empty if it is gone
-//! | stamp, 8 | POSTPONE |  key | milliseconds, 8 | whether for the key itself, 1 | hash fields ..
+//! | timestamp, 8 | code, 2  |  the command's arguments ..
+//! | timestamp, 8 | STATE    |  key | events | expiry, 0 or 8 | encoding and content, empty if deleted
+//! | timestamp, 8 | POSTPONE |  key | milliseconds, 8 | applies to the key itself, 1 | hash fields ..
 //! ```
 
-use super::spec::{self, DENYOOM, NO_KEYS, SCRIPTING, Spec, Split, WRITE, reaching};
+use super::spec::{self, DENYOOM, NO_KEYS, SCRIPTING, Spec, Split, WRITE, data_with_keys};
 use super::{Call, Redis, scripts};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
-use quorate_batch::machine::Machine;
+use quorate_batch::machine::StateMachine;
 use quorate_batch::{Args, Batch, Op, OpCode, OpHead};
 use quorate_store::key_state::{HeldValue, KeyState};
 use quorate_store::tables::{Access, KeyRef};
 use quorate_store::value::{Encoding, ValueBuf};
 
-/// An effect that is taken however scarce memory is.
+/// An effect that is accepted even when memory is exhausted.
 pub(super) const EFFECT: OpCode = OpCode(470);
-/// An effect that has its script refused where there is no memory.
+/// An effect that may allocate. Its script is rejected when memory is exhausted.
 pub(super) const GROWING_EFFECT: OpCode = OpCode(471);
 
-/// In the place of a command's code: the state of a key follows.
+/// A pseudo-command whose arguments are the complete state of a key.
 const STATE: OpCode = OpCode(0);
 /// A pseudo-command that postpones the expiry of a key or of hash fields; see [`ttl`](super::ttl).
 const POSTPONE: OpCode = OpCode(u16::MAX);
 
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
-    Spec { name: "(effect)", arity: -1, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: reaching(EFFECT.0, apply, Split::Gather, reach),
+    Spec { name: "(effect)", arity: -1, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data_with_keys(EFFECT.0, apply, Split::Gather, visit_effect_keys),
         doc: scripts::doc("7.0.0", "Does what a script has done.", "") },
-    Spec { name: "(growing effect)", arity: -1, flags: WRITE | DENYOOM | SCRIPTING, keys: NO_KEYS, run: reaching(GROWING_EFFECT.0, apply, Split::Gather, reach),
+    Spec { name: "(growing effect)", arity: -1, flags: WRITE | DENYOOM | SCRIPTING, keys: NO_KEYS, run: data_with_keys(GROWING_EFFECT.0, apply, Split::Gather, visit_effect_keys),
         doc: scripts::doc("7.0.0", "Does what a script has done, if there is memory for it.", "") },
 ];
 
@@ -51,7 +55,7 @@ pub(super) fn push<'a>(
     effects.push(OpHead { code: kind, ..head }, args);
 }
 
-/// Appends the effect that gives a key a state.
+/// Appends an effect that sets a key to `state`.
 pub(super) fn push_state(
     effects: &mut Batch,
     kind: OpCode,
@@ -71,7 +75,8 @@ pub(super) fn push_state(
     push(effects, kind, (OpHead { code: STATE, ..head }, stamp), args.into_iter());
 }
 
-/// Appends the effect that postpones the expiry of hash fields by `ms`, and that of the `whole_key`.
+/// Appends an effect that postpones the expiry of `fields` by `ms` milliseconds. If `whole_key` is
+/// set, it also postpones the key's own expiry.
 pub(super) fn push_postponement(
     effects: &mut Batch,
     (partition, key, stamp): (PartitionId, KeyRef<'_>, Millis),
@@ -85,14 +90,15 @@ pub(super) fn push_postponement(
     push(effects, EFFECT, (head, stamp), args);
 }
 
-/// An effect that changes nothing. A script that only reads waits for it where it needs the log.
-pub fn nothing(partition: PartitionId) -> Batch {
+/// Returns a batch with one no-op effect. A read-only script waits for this effect when its reads
+/// must be confirmed through the log.
+pub fn noop(partition: PartitionId) -> Batch {
     let mut batch = Batch::new();
     batch.push(OpHead::without_keys(EFFECT, partition), []);
     batch
 }
 
-/// The stamp, the code and the arguments of an effect.
+/// Decodes an effect into its timestamp, opcode and arguments.
 fn read(args: Args<'_>) -> Option<(Millis, OpCode, Args<'_>)> {
     let (stamp, code) = args.get(0).split_first_chunk()?;
     let code = OpCode(u16::from_le_bytes(code.try_into().ok()?));
@@ -107,7 +113,7 @@ pub(super) fn command<'a>(effect: &Op<'a>) -> Option<(Millis, Op<'a>)> {
     Some((stamp, Op { head: OpHead { code, ..effect.head }, args }))
 }
 
-/// The command of an effect that needs memory.
+/// Returns the command inside a [`GROWING_EFFECT`], or `None` for any other operation.
 pub(super) fn growing_command<'a>(effect: &Op<'a>) -> Option<Op<'a>> {
     Some((effect.head.code == GROWING_EFFECT).then(|| command(effect))??.1)
 }
@@ -123,7 +129,7 @@ fn read_state(table: TableIndex, args: Args<'_>) -> Option<KeyState> {
     Some(KeyState { table, key: args.get(0).to_vec(), held, events: args.get(1).to_vec() })
 }
 
-fn reach(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {
+fn visit_effect_keys(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {
     match read(args) {
         Some((_, STATE | POSTPONE, args)) => visit(table, args.get(0)),
         Some((_, code, args)) => {
@@ -134,7 +140,8 @@ fn reach(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex, &[
     }
 }
 
-/// Its reply is empty: the script has given one.
+/// Applies an effect. The reply is empty, because the script has already produced the client's
+/// reply.
 fn apply(call: &mut Call<'_>) {
     let Some((stamp, code, args)) = read(call.args) else { return };
     call.tables.begin(stamp, Access::Write);
@@ -161,7 +168,8 @@ fn postpone(call: &mut Call<'_>, args: Args<'_>) {
     // A key of another type has no fields to postpone.
     let _ = call.tables.edit_hash(key, |hash| {
         for field in args.iter().skip(3) {
-            if let Some(at) = hash.as_ref().look(field).and_then(|(_, expires)| expires) {
+            if let Some(at) = hash.as_ref().get_with_expiry(field).and_then(|(_, expires)| expires)
+            {
                 hash.set_expiry(field, later(at));
             }
         }

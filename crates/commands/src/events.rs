@@ -1,13 +1,15 @@
-//! What Redis publishes of each command (`notify-keyspace-events`).
+//! Maps commands to Redis's keyspace events (`notify-keyspace-events`).
 //!
-//! Most commands have one event, told of each key that they have changed: [`USUAL`] has them. What was
-//! made is `new` before, and what is left empty is `del` after it. The others are in [`special`].
+//! Most commands emit one event for each key that they modify. The event has the command's name
+//! unless [`USUAL`] lists another. A `new` event precedes it if the key was created, and a `del`
+//! event follows it if the key became empty. [`special_events`] handles the commands whose events depend
+//! on their arguments or differ between keys.
 
 use super::Call;
 use super::spec::{self, CODES, Data, READONLY, Spec};
 use quorate_base::ids::TableIndex;
 use quorate_batch::{Args, Op};
-use quorate_store::news::{CHANGED, EVENTS, EventCode, KeyNews, MISSED, event};
+use quorate_store::events::{CHANGED, EVENTS, EventCode, KeyEventLog, MISSED, event};
 use quorate_store::stream::Stream;
 use quorate_store::tables::Access;
 use smallvec::{SmallVec, smallvec};
@@ -15,11 +17,11 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// What is told of a key, in its order.
+/// The events for one key, in the order of emission.
 type KeyEvents = SmallVec<[EventCode; 2]>;
 
-/// Commands whose event has another name, or none of their own.
-const USUAL: &[(&str, &str)] = &[
+/// Pairs of command and event name, for the commands whose event is not named after them.
+const EVENT_NAMES: &[(&str, &str)] = &[
     ("setnx", "set"),
     ("mset", "set"),
     ("msetnx", "set"),
@@ -63,25 +65,26 @@ const USUAL: &[(&str, &str)] = &[
     ("delconsumer", "xgroup-delconsumer"),
 ];
 
-/// The event of each operation, by its code.
+/// The default event of each operation, indexed by opcode.
 static OF_CODE: [EventCode; CODES] = {
     let mut events = [CHANGED; CODES];
     let mut code = 0;
     while code < CODES {
-        if let Some(spec) = spec::row_of(code) {
-            events[code] = usual(spec.name);
+        if let Some(spec) = spec::spec_of(code) {
+            events[code] = default_event(spec.name);
         }
         code += 1;
     }
     events
 };
 
-/// The event that is named as the command is, or as [`USUAL`] says.
-const fn usual(command: &str) -> EventCode {
+/// Returns the event that [`USUAL`] lists for `command`, or else the event with the same name.
+/// Falls back to the unnamed event `CHANGED`.
+const fn default_event(command: &str) -> EventCode {
     let mut at = 0;
-    while at < USUAL.len() {
-        if spec::same(USUAL[at].0.as_bytes(), command.as_bytes()) {
-            return event(USUAL[at].1);
+    while at < EVENT_NAMES.len() {
+        if spec::same(EVENT_NAMES[at].0.as_bytes(), command.as_bytes()) {
+            return event(EVENT_NAMES[at].1);
         }
         at += 1;
     }
@@ -99,7 +102,8 @@ const DEL: EventCode = event("del");
 const EXPIRE: EventCode = event("expire");
 const NEW: EventCode = event("new");
 
-/// Events that say that a key was given a result: without one it is deleted, and they are not told.
+/// The events of commands that store a result. An empty result deletes the destination and emits
+/// `del` instead.
 const STORES: [EventCode; 10] = [
     event("sortstore"),
     event("sinterstore"),
@@ -113,21 +117,22 @@ const STORES: [EventCode; 10] = [
     event("geosearchstore"),
 ];
 
-/// A key of an operation as it was before.
-struct Before<'a> {
+/// The state of a key before an operation runs.
+struct KeyBefore<'a> {
     table: TableIndex,
     key: Cow<'a, [u8]>,
-    was_there: bool,
+    existed: bool,
     stream: Option<StreamSize>,
 }
 
-impl Before<'_> {
-    fn is_same(&self, other: &Before<'_>) -> bool {
+impl KeyBefore<'_> {
+    fn is_same(&self, other: &KeyBefore<'_>) -> bool {
         self.table == other.table && self.key == other.key
     }
 }
 
-/// What a stream holds, where events tell of its parts.
+/// The entry and consumer counts of a stream, which are compared to detect trimming and new
+/// consumers.
 #[derive(Clone, Copy)]
 struct StreamSize {
     entries: usize,
@@ -149,9 +154,9 @@ impl StreamSize {
     }
 }
 
-/// Runs an operation, and notes what it does to keys.
+/// Runs an operation and records its keyspace events.
 #[cold]
-pub(super) fn run_heard(
+pub(super) fn run_with_events(
     spec: &Spec,
     data: &Data,
     op: &Op<'_>,
@@ -159,26 +164,27 @@ pub(super) fn run_heard(
     run: impl FnOnce(&mut Call<'_>),
 ) {
     if spec.flags & spec::SCRIPTING != 0 {
-        // An effect of a script is told of as the command that it is.
+        // A script effect records its events when it runs the command that it wraps.
         return run(call);
     }
     if spec.access() == Access::Read {
-        // Only what clients ask misses anything.
-        let is_asked = spec.flags & READONLY != 0 && !spec.doc.syntax.is_empty();
-        if is_asked && let Some(news) = call.tables.news_mut() {
+        // Only client commands record key misses. Internal operations, which have no syntax, do
+        // not.
+        let is_client_command = spec.flags & READONLY != 0 && !spec.doc.syntax.is_empty();
+        if is_client_command && let Some(news) = call.tables.events_mut() {
             news.begin(true);
         }
         run(call);
-        return call.tables.news_mut().into_iter().for_each(KeyNews::end);
+        return call.tables.events_mut().into_iter().for_each(KeyEventLog::end);
     }
     let now = call.now;
-    let mut keys: SmallVec<[Before<'_>; 1]> = SmallVec::new();
+    let mut keys: SmallVec<[KeyBefore<'_>; 1]> = SmallVec::new();
     let mut add = |table, key: Cow<'_, [u8]>| {
-        let was_there = call.tables.has_key(table, &key, now);
+        let existed = call.tables.has_key(table, &key, now);
         let stream = StreamSize::of(spec, call, table, &key);
-        keys.push(Before { table, key: Cow::Owned(key.into_owned()), was_there, stream });
+        keys.push(KeyBefore { table, key: Cow::Owned(key.into_owned()), existed, stream });
     };
-    match data.reach {
+    match data.visit_keys {
         Some(reach) => {
             reach(op.head.table, op.args, &mut |table, key| add(table, Cow::Borrowed(key)));
         }
@@ -188,20 +194,20 @@ pub(super) fn run_heard(
             }
         }
     }
-    if let Some(news) = call.tables.news_mut() {
+    if let Some(news) = call.tables.events_mut() {
         news.begin(false);
         let read = keys.get(keys_read(spec, op.args, keys.len())).into_iter().flatten();
-        read.filter(|one| !one.was_there).for_each(|one| news.tell(one.table, &one.key, MISSED));
+        read.filter(|one| !one.existed).for_each(|one| news.record(one.table, &one.key, MISSED));
     }
     run(call);
-    if let Some(news) = call.tables.news_mut() {
+    if let Some(news) = call.tables.events_mut() {
         news.end();
     }
-    tell(spec, op, call, &keys);
+    record_events(spec, op, call, &keys);
 }
 
-/// The places of keys that a command has named before.
-fn repeated(keys: &[Before<'_>]) -> BTreeSet<usize> {
+/// Returns the indices of the keys that duplicate an earlier key.
+fn repeated(keys: &[KeyBefore<'_>]) -> BTreeSet<usize> {
     if keys.len() < 2 {
         return BTreeSet::new();
     }
@@ -214,55 +220,58 @@ fn repeated(keys: &[Before<'_>]) -> BTreeSet<usize> {
     pairs.map(|pair| pair[1]).collect()
 }
 
-/// Tells what an operation has done to its keys.
-fn tell(spec: &Spec, op: &Op<'_>, call: &mut Call<'_>, keys: &[Before<'_>]) {
+/// Records the events for the keys that an operation modified.
+fn record_events(spec: &Spec, op: &Op<'_>, call: &mut Call<'_>, keys: &[KeyBefore<'_>]) {
     let (now, hasher) = (call.now, call.tables.hasher());
     if spec.doc.syntax.is_empty() && OF_CODE[usize::from(op.head.code.0)] == CHANGED {
-        // What copies of eventual tables tell each other was an event where it was asked.
+        // Replication between eventual replicas emits no named event, because the replica that
+        // served the client has already emitted it.
         let touched =
             keys.iter().filter(|one| call.tables.has_touched(one.table, hasher.hash(&one.key)));
-        let touched: SmallVec<[&Before<'_>; 1]> = touched.collect();
-        let Some(news) = call.tables.news_mut() else { return };
-        return touched.iter().for_each(|one| news.tell(one.table, &one.key, CHANGED));
+        let touched: SmallVec<[&KeyBefore<'_>; 1]> = touched.collect();
+        let Some(news) = call.tables.events_mut() else { return };
+        return touched.iter().for_each(|one| news.record(one.table, &one.key, CHANGED));
     }
-    let usual = OF_CODE[usize::from(op.head.code.0)];
+    let default_event = OF_CODE[usize::from(op.head.code.0)];
     let moves = matches!(spec.name, "rename" | "renamenx" | "move");
-    // Lists are given an element before another one is without it.
+    // A list move emits the destination's push event before the source's pop event.
     let pushes_first = matches!(spec.name, "lmove" | "blmove" | "rpoplpush" | "brpoplpush");
-    let tells_each = pushes_first || matches!(spec.name, "mset" | "msetnx");
+    let emits_for_duplicates = pushes_first || matches!(spec.name, "mset" | "msetnx");
     let repeated = repeated(keys);
-    // What is there where a key comes to is deleted first.
-    let is_made_anew =
+    // These commands delete an existing destination first, so the destination always counts as new.
+    let is_recreated =
         |index: usize| index == 1 && matches!(spec.name, "rename" | "renamenx" | "copy");
     let is_new = |call: &Call<'_>, index: usize| {
-        let one: &Before<'_> = &keys[index];
-        (!one.was_there && !repeated.contains(&index) || is_made_anew(index))
+        let one: &KeyBefore<'_> = &keys[index];
+        (!one.existed && !repeated.contains(&index) || is_recreated(index))
             && call.tables.has_key(one.table, &one.key, now)
             && call.tables.has_touched(one.table, hasher.hash(&one.key))
     };
     for (index, one) in keys.iter().enumerate().filter(|_| moves) {
         if is_new(call, index)
-            && let Some(news) = call.tables.news_mut()
+            && let Some(news) = call.tables.events_mut()
         {
-            news.tell(one.table, &one.key, NEW);
+            news.record(one.table, &one.key, NEW);
         }
     }
     let order = (0..keys.len()).map(|at| if pushes_first { keys.len() - 1 - at } else { at });
     for index in order {
-        let Before { table, key, was_there, stream } = &keys[index];
-        let is_there = call.tables.has_key(*table, key, now);
+        let KeyBefore { table, key, existed, stream } = &keys[index];
+        let exists = call.tables.has_key(*table, key, now);
         let is_new = !moves && is_new(call, index);
         let size = stream.and_then(|_| StreamSize::of(spec, call, *table, key));
-        let Some(news) = call.tables.news_mut() else { return };
-        if !news.has_touched(*table, hasher.hash(key)) || !tells_each && repeated.contains(&index) {
+        let Some(news) = call.tables.events_mut() else { return };
+        if !news.has_touched(*table, hasher.hash(key))
+            || !emits_for_duplicates && repeated.contains(&index)
+        {
             continue;
         }
         if is_new {
-            news.tell(*table, key, NEW);
+            news.record(*table, key, NEW);
         }
-        let mut events = special(spec, op.args, index, is_there).unwrap_or_else(|| {
-            let deletes = !is_there && (STORES.contains(&usual) || usual == EXPIRE);
-            smallvec![if deletes { DEL } else { usual }]
+        let mut events = special_events(spec, op.args, index, exists).unwrap_or_else(|| {
+            let deletes = !exists && (STORES.contains(&default_event) || default_event == EXPIRE);
+            smallvec![if deletes { DEL } else { default_event }]
         });
         if let (Some(before), Some(after)) = (*stream, size) {
             if spec.name == "xadd" && after.entries <= before.entries {
@@ -273,15 +282,16 @@ fn tell(spec: &Spec, op: &Op<'_>, call: &mut Call<'_>, keys: &[Before<'_>]) {
             }
         }
         let elsewhere = [const { event("rename_from") }, const { event("move_from") }];
-        let says_gone = events.iter().any(|one| *one == DEL || elsewhere.contains(one));
-        events.into_iter().for_each(|event| news.tell(*table, key, event));
-        if !is_there && *was_there && !says_gone {
-            news.tell(*table, key, DEL);
+        let reports_removal = events.iter().any(|one| *one == DEL || elsewhere.contains(one));
+        events.into_iter().for_each(|event| news.record(*table, key, event));
+        if !exists && *existed && !reports_removal {
+            news.record(*table, key, DEL);
         }
     }
 }
 
-/// Which of its keys a command that writes reads as one that only reads does: one that is not there is told of.
+/// Returns the range of keys that a write command looks up for reading. As in a read-only command,
+/// a missing key in this range emits a miss event.
 fn keys_read(spec: &Spec, args: Args<'_>, keys: usize) -> Range<usize> {
     let has = |word: &[u8]| args.iter().any(|arg| arg.eq_ignore_ascii_case(word));
     match spec.name {
@@ -296,8 +306,9 @@ fn keys_read(spec: &Spec, args: Args<'_>, keys: usize) -> Range<usize> {
     }
 }
 
-/// The events of a key by its place among those of a command, where they depend on that or on arguments.
-fn special(spec: &Spec, args: Args<'_>, index: usize, is_there: bool) -> Option<KeyEvents> {
+/// Returns the events for the key at `index`, for commands whose events depend on the key's role or
+/// on the arguments. Returns `None` if the default event applies.
+fn special_events(spec: &Spec, args: Args<'_>, index: usize, exists: bool) -> Option<KeyEvents> {
     let has = |word: &[u8]| args.iter().skip(1).any(|arg| arg.eq_ignore_ascii_case(word));
     let expires = || [&b"ex"[..], b"px", b"exat", b"pxat"].into_iter().any(has);
     let end = |at: usize, left: EventCode, right: EventCode| {
@@ -310,10 +321,10 @@ fn special(spec: &Spec, args: Args<'_>, index: usize, is_there: bool) -> Option<
     let one = match spec.name {
         "set" if args.len() > 2 && expires() => return Some(smallvec![set, EXPIRE]),
         "setex" | "psetex" => return Some(smallvec![set, EXPIRE]),
-        "getex" if !is_there => DEL,
+        "getex" if !exists => DEL,
         "getex" if has(b"persist") => const { event("persist") },
         "getex" => EXPIRE,
-        "bitop" if !is_there => DEL,
+        "bitop" if !exists => DEL,
         "rename" | "renamenx" if is_first => const { event("rename_from") },
         "rename" | "renamenx" => const { event("rename_to") },
         "move" if is_first => const { event("move_from") },
@@ -344,11 +355,12 @@ fn special(spec: &Spec, args: Args<'_>, index: usize, is_there: bool) -> Option<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_store::news::CHANGED;
+    use quorate_store::events::CHANGED;
 
-    /// A write without an event of its own is seen to be none by choice.
+    /// A write command without a default event must be listed here, so that the omission is
+    /// deliberate.
     #[test]
-    fn what_writes_has_an_event() {
+    fn every_write_command_has_an_event() {
         let silent = [
             "hgetex",
             "hsetex",

@@ -1,23 +1,25 @@
-//! Commands on eventual tables.
+//! Commands on eventual tables, and the operations that their replicas exchange.
 //!
-//! A key of such a table holds a [`Record`]: the values that no later write has replaced. An ordinary command
-//! works on one of them, as on a string of its own, and what it leaves there is a write of a client that has
-//! seen all that this copy has. `V.GET`, `V.SET` and `V.DEL` show all values, and let a client say what it
-//! has seen.
+//! Each key holds a [`Record`] of *siblings*: the values that no later write has replaced. An
+//! ordinary command runs on one sibling as if it were a plain string. If the command writes, its
+//! result replaces all siblings that this replica has seen.
+//!
+//! `V.GET` returns all siblings with a *context*, which identifies the writes that the client has
+//! seen. `V.SET` and `V.DEL` take a context and replace only the siblings that it covers.
 
 use super::reply::Reply;
 use super::spec::{
     ADMIN, CommandGroup, DENYOOM, Data, Doc, FAST, KEY, NO_KEYS, READONLY, Spec, Split, WRITE, data,
 };
-use super::{Answer, Call, CommandError, SYNTAX, fallible};
+use super::{Call, CommandError, CommandResult, SYNTAX, fallible};
 use quorate_base::ids::{Millis, TableIndex};
-use quorate_base::rules::{Rule, kept};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::Quorum;
 use quorate_batch::{Args, Op};
 use quorate_store::eventual::context::Context;
-use quorate_store::eventual::copy::{EventualCopy, TreeNode};
-use quorate_store::eventual::progress::{CopyEnvelope, RoundSummary, take_u64};
+use quorate_store::eventual::progress::{ReplicationEnvelope, RoundSummary, take_u64};
 use quorate_store::eventual::record::{Record, RecordDigest, SIBLINGS_MAX, Sibling, SiblingRule};
+use quorate_store::eventual::replica::{EventualReplica, TreeNode};
 use quorate_store::item::{ItemRef, VALUE_BYTES_MAX};
 use quorate_store::number::parse_int;
 use quorate_store::tables::{Access, Expires, KeyHasher, KeyRef, Tables};
@@ -47,7 +49,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: Doc { group: CommandGroup::Cluster, ..doc(SIBLINGS, "Adds what a backup holds of a key of an eventual table.", "key record [MORE record ...] [PIECES]") } },
 ];
 
-/// What copies ask of each other, and no client.
+/// Internal operations for replication, anti-entropy and log replay. Clients cannot call them.
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(merge)", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(453, fallible!(v_merge), Split::Single),
@@ -68,7 +70,7 @@ pub(super) const OPERATIONS: &[Spec] = &[
         doc: doc(SIBLINGS, "Returns what a copy holds of a key.", "key") },
 ];
 
-/// Commands that work on one value of a key, or of each of several keys.
+/// The ordinary commands that eventual tables support. Each operates on one value per key.
 const ORDINARY: &[&str] = &[
     "get",
     "set",
@@ -105,28 +107,29 @@ const ORDINARY: &[&str] = &[
     "dump",
 ];
 
-/// Of these, those that need not know which value is there.
+/// The subset of [`ORDINARY`] whose result does not depend on the current value.
 const BLIND: &[&str] =
     &["set", "setex", "psetex", "mset", "del", "unlink", "exists", "touch", "type"];
 
-/// Whether a command needs no value of a key that has several.
+/// Returns whether a command can run on a key with several siblings without choosing between them.
 fn is_blind(spec: &Spec, args: Args<'_>) -> bool {
     let looks =
         |word: &[u8]| word.eq_ignore_ascii_case(b"get") || word.eq_ignore_ascii_case(b"keepttl");
     BLIND.contains(&spec.name) && !(spec.name == "set" && args.iter().skip(2).any(looks))
 }
 
-/// Commands that write a value also if it is the same as before: it replaces what others write meanwhile no less.
-const WRITING: &[&str] = &["set", "setex", "psetex", "getset", "mset"];
+/// Commands that record a write even if the value is unchanged, because that write must still
+/// compete with concurrent writes.
+const ALWAYS_WRITES: &[&str] = &["set", "setex", "psetex", "getset", "mset"];
 
-const SEVERAL: &str = "CONFLICT the key has several values, written at the same time: V.GET shows them, and \
+const CONFLICT: &str = "CONFLICT the key has several values, written at the same time: V.GET shows them, and \
                        SET or V.SET replaces them";
 
-/// Why nothing of such a table is in a transaction.
+/// The error for a transaction that touches an eventual table.
 pub(super) const NO_TRANSACTION: &str =
     "ERR EXEC needs one order of writes, which tables of mode eventual do not have";
 
-/// Why a command with these arguments cannot be had of an eventual table, if it cannot.
+/// Returns an error message if eventual tables do not support the command with these arguments.
 pub(super) fn refusal<'a>(spec: &Spec, args: impl Iterator<Item = &'a [u8]>) -> Option<String> {
     let ordered =
         |word: &[u8]| word.eq_ignore_ascii_case(b"nx") || word.eq_ignore_ascii_case(b"xx");
@@ -138,19 +141,20 @@ pub(super) fn refusal<'a>(spec: &Spec, args: impl Iterator<Item = &'a [u8]>) -> 
     })
 }
 
-/// How many copies an operation reaches: `V.GET key READ n`, `V.SET key context value WRITE n` and `V.DEL key
-/// context WRITE n` say so themselves.
+/// Returns the read and write quorums of an operation. `V.GET key READ n`,
+/// `V.SET key context value WRITE n` and `V.DEL key context WRITE n` override the table's default,
+/// `usual`.
 pub(super) fn quorum(spec: &Spec, op: &Op<'_>, usual: Quorum) -> Quorum {
-    let said = |at: usize, word: &[u8]| {
-        let is_said = op.args.len() == at + 2 && op.args.get(at).eq_ignore_ascii_case(word);
-        // The command itself refuses other numbers.
+    let explicit_quorum = |at: usize, word: &[u8]| {
+        let is_given = op.args.len() == at + 2 && op.args.get(at).eq_ignore_ascii_case(word);
+        // An out-of-range number counts as 1 here. The command's handler rejects it.
         let copies = || parse_int(op.args.get(at + 1)).filter(|copies| (1..=7).contains(copies));
-        is_said.then(|| copies().map_or(1, |copies| copies as u8))
+        is_given.then(|| copies().map_or(1, |copies| copies as u8))
     };
     let (read, write) = match spec.name {
-        "v.get" => (said(1, b"read"), None),
-        "v.set" => (None, said(3, b"write")),
-        "v.del" => (None, said(2, b"write")),
+        "v.get" => (explicit_quorum(1, b"read"), None),
+        "v.set" => (None, explicit_quorum(3, b"write")),
+        "v.del" => (None, explicit_quorum(2, b"write")),
         _ => (None, None),
     };
     if (usual.read, usual.write) == (1, 1) && !spec.name.starts_with("v.") {
@@ -166,7 +170,8 @@ pub(super) fn quorum(spec: &Spec, op: &Op<'_>, usual: Quorum) -> Quorum {
     }
 }
 
-/// Checks what may follow the other words of `V.GET` and its like: `word`, and a number of copies.
+/// Validates the optional `READ n` or `WRITE n` suffix at argument index `at`. `word` is the
+/// expected keyword.
 fn check_quorum(call: &Call<'_>, at: usize, word: &[u8]) -> Result<(), &'static str> {
     let args = call.args;
     match args.len().saturating_sub(at) {
@@ -184,12 +189,12 @@ pub(super) fn run(spec: &'static Spec, data: &Data, call: &mut Call<'_>, rule: S
     if (450..=461).contains(&data.code.0) || spec.flags & super::spec::SCRIPTING != 0 {
         return (data.run)(call);
     }
-    if rule != SiblingRule::Merged && run_plainly(spec, call) {
+    if rule != SiblingRule::Merged && try_fast_path(spec, call) {
         return;
     }
     let positions = spec.keys.positions(call.args.len() + 1).map(|at| at - 1);
     let keys: BTreeSet<usize> = positions.collect();
-    if keys.is_empty() && data.reach.is_none() {
+    if keys.is_empty() && data.visit_keys.is_none() {
         return (data.run)(call);
     }
     if let Some(why) = refusal(spec, call.args.iter()) {
@@ -208,8 +213,8 @@ pub(super) fn run(spec: &'static Spec, data: &Data, call: &mut Call<'_>, rule: S
         _ => run_on_values(spec, data, call, (&keys, rule), &mut copy),
     };
     if let Err(error) = done {
-        copy.desk.begin(call.now, Access::Write);
-        copy.desk.clear(call.table);
+        copy.scratch_tables.begin(call.now, Access::Write);
+        copy.scratch_tables.clear(call.table);
         call.reply.error(&error);
     }
     *call.tables.eventual_mut() = Some(copy);
@@ -220,17 +225,17 @@ fn run_on_values(
     data: &Data,
     call: &mut Call<'_>,
     (keys, rule): (&BTreeSet<usize>, SiblingRule),
-    copy: &mut EventualCopy,
+    copy: &mut EventualReplica,
 ) -> Result<(), Cow<'static, str>> {
     let (now, hasher) = (call.now, call.tables.hasher());
-    copy.desk.begin(now, Access::Write);
+    copy.scratch_tables.begin(now, Access::Write);
     let writes = spec.access() == Access::Write;
-    let mut before: Vec<(KeyRef<'_>, Record, Option<OneValue>)> = Vec::new();
+    let mut before: Vec<(KeyRef<'_>, Record, Option<ValueWithExpiry>)> = Vec::new();
     for (at, _) in call.distinct_keys(keys.iter().copied()) {
         let name = call.args.get(at);
         let key = KeyRef { table: call.table, hash: hasher.hash(name), name };
         let record = held(call, key);
-        let lives = |value: &Sibling| value.lives(now);
+        let lives = |value: &Sibling| value.is_live(now);
         let winner = match record.winner(rule, lives) {
             Err(_) if is_blind(spec, call.args) => record.winner(SiblingRule::Latest, lives),
             winner => winner,
@@ -238,25 +243,27 @@ fn run_on_values(
         match winner {
             Ok(Some(value)) => {
                 let expires = value.expires.map_or(Expires::Never, Expires::At);
-                copy.desk.put(key.table, key.hash, name, &value.value, expires);
+                copy.scratch_tables.put(key.table, key.hash, name, &value.value, expires);
             }
             Ok(None) => {}
-            Err(_) => return Err(SEVERAL.into()),
+            Err(_) => return Err(CONFLICT.into()),
         }
-        let value = copy.desk.peek(key.table, key.hash, name).map(|item| value_of(&item));
+        let value = copy.scratch_tables.peek(key.table, key.hash, name).map(|item| value_of(&item));
         before.push((key, record, value));
     }
     let Call { args, table, hash, partition, .. } = *call;
     let mut answer = Vec::new();
     let reply = Reply::new(&mut answer, call.reply.resp3());
-    let mut inner = Call { args, table, hash, partition, now, tables: &mut copy.desk, reply };
+    let mut inner =
+        Call { args, table, hash, partition, now, tables: &mut copy.scratch_tables, reply };
     (data.run)(&mut inner);
     let failed = answer.first() == Some(&b'-');
-    let is_written = WRITING.contains(&spec.name);
+    let is_written = ALWAYS_WRITES.contains(&spec.name);
     for (key, mut record, value) in before {
-        let after = copy.desk.peek(key.table, key.hash, key.name).map(|item| value_of(&item));
-        copy.desk.remove(key.table, key.hash, key.name);
-        // A command that leaves the key as it was has written nothing.
+        let after =
+            copy.scratch_tables.peek(key.table, key.hash, key.name).map(|item| value_of(&item));
+        copy.scratch_tables.remove(key.table, key.hash, key.name);
+        // Record no write if the command left the key unchanged, unless the command always writes.
         if writes && !failed && (is_written || after != value) {
             let seen = record.seen().clone();
             record.replace(&seen, after, (copy.replica, now));
@@ -267,9 +274,10 @@ fn run_on_values(
     Ok(())
 }
 
-/// Carries out what most commands are, `SET key value` and `GET key`, without making a [`Record`]. False: the command
-/// is another one, or the key has several values, and nothing was done.
-fn run_plainly(spec: &Spec, call: &mut Call<'_>) -> bool {
+/// Runs the two most common commands, `SET key value` and `GET key`, without decoding a [`Record`].
+/// Returns `false` and does nothing for any other command, or for a `GET` whose record is not a
+/// single value.
+fn try_fast_path(spec: &Spec, call: &mut Call<'_>) -> bool {
     match (spec.name, call.args.len()) {
         ("get", 1) => {
             let held = call.tables.content(call.key());
@@ -302,13 +310,13 @@ fn run_plainly(spec: &Spec, call: &mut Call<'_>) -> bool {
     }
 }
 
-/// A buffer that has grown longer is not kept.
+/// The largest scratch buffer that is retained for reuse, in bytes.
 const SCRATCH_BYTES_MAX: usize = 64 << 10;
 
-/// A value, and when it ends.
-type OneValue = (Vec<u8>, Option<Millis>);
+/// A value and its expiry time.
+type ValueWithExpiry = (Vec<u8>, Option<Millis>);
 
-fn value_of(item: &ItemRef<'_>) -> OneValue {
+fn value_of(item: &ItemRef<'_>) -> ValueWithExpiry {
     let bytes = match item.value() {
         Value::Encoded(_, bytes) => bytes.to_vec(),
         Value::Large(_) => Vec::new(),
@@ -316,31 +324,33 @@ fn value_of(item: &ItemRef<'_>) -> OneValue {
     (bytes, item.expires())
 }
 
-/// What a key holds here, deleted or not; nothing if it was never written.
+/// Returns the local record of a key, which may be a tombstone. The record is empty if this replica
+/// has none.
 fn held(call: &Call<'_>, key: KeyRef<'_>) -> Record {
     Record::read_from(call.tables.content(key)).unwrap_or_default()
 }
 
-/// Bytes that the values of a key may have together when one is written. Copies that merge what each of them has
-/// taken come to less than an item holds.
+/// The maximum total size in bytes of a key's values after a client write. The limit is low enough
+/// that a merge of the writes from all replicas still fits in one item.
 pub const VALUES_BYTES_MAX: usize = 64 << 20;
 
-/// The same, with what is kept beside them.
+/// The maximum size in bytes of a record after a client write: its values plus their metadata.
 const RECORD_BYTES_MAX: usize = VALUES_BYTES_MAX + (64 << 10);
 
 const TOO_LONG: &str = "ERR the values of a key of an eventual table have 64 MiB together at most";
 
-/// A record in bytes, and when the last of its values ends.
+/// An encoded record and the time at which its last value expires.
 type RecordBytes<'a> = (&'a [u8], Option<Millis>);
 
-/// Keeps a key's record. One whose values have all gone counts as expired, so that ordinary commands pass it
-/// over; it is removed once the watermark covers it.
+/// Stores a key's record. A record without live values counts as expired, so ordinary commands skip
+/// it. It is removed once the watermark covers it.
 ///
 /// # Errors
-/// When it is longer than `most`: nothing has changed then.
+///
+/// Fails without changing anything if the record is longer than `most` bytes.
 fn put(
     call: &mut Call<'_>,
-    copy: &mut EventualCopy,
+    copy: &mut EventualReplica,
     key: KeyRef<'_>,
     (record, expires): RecordBytes<'_>,
     most: usize,
@@ -357,10 +367,10 @@ fn put(
     Ok(())
 }
 
-/// Keeps what was written here, and has the other copies told.
+/// Stores a locally written record and queues it for replication.
 fn write_bytes(
     call: &mut Call<'_>,
-    copy: &mut EventualCopy,
+    copy: &mut EventualReplica,
     key: KeyRef<'_>,
     record: RecordBytes<'_>,
     most: usize,
@@ -370,14 +380,14 @@ fn write_bytes(
         return Err("ERR the key's version counter is exhausted: delete the key");
     }
     put(call, copy, key, record, most)?;
-    copy.news.write(key, record.0);
+    copy.delta.write(key, record.0);
     copy.written_at = Some(call.now);
     Ok(())
 }
 
 fn write(
     call: &mut Call<'_>,
-    copy: &mut EventualCopy,
+    copy: &mut EventualReplica,
     key: KeyRef<'_>,
     record: &Record,
 ) -> Result<(), &'static str> {
@@ -385,7 +395,7 @@ fn write(
     write_bytes(call, copy, key, (&bytes, expires), RECORD_BYTES_MAX)
 }
 
-fn bytes_of(copy: &EventualCopy, key: KeyRef<'_>, record: &Record) -> (Vec<u8>, Option<Millis>) {
+fn bytes_of(copy: &EventualReplica, key: KeyRef<'_>, record: &Record) -> (Vec<u8>, Option<Millis>) {
     let bytes = record.to_bytes();
     match copy.rules[key.table.index()] {
         Some(SiblingRule::Merged) => (bytes, record.merged_expiry()),
@@ -393,10 +403,11 @@ fn bytes_of(copy: &EventualCopy, key: KeyRef<'_>, record: &Record) -> (Vec<u8>, 
     }
 }
 
-/// Lets a command use what is known of eventual tables beside the tables themselves.
+/// Calls `run` with the replica's state, which is temporarily moved out of the tables so that both
+/// can be borrowed. Fails if the table is not eventual.
 fn with_copy<R>(
     call: &mut Call<'_>,
-    run: impl FnOnce(&mut Call<'_>, &mut EventualCopy) -> Result<R, CommandError>,
+    run: impl FnOnce(&mut Call<'_>, &mut EventualReplica) -> Result<R, CommandError>,
 ) -> Result<R, CommandError> {
     call.tables.rule(call.table).ok_or(STRONG)?;
     let mut copy = call.tables.eventual_mut().take().ok_or(STRONG)?;
@@ -405,21 +416,21 @@ fn with_copy<R>(
     result
 }
 
-/// The check of a context, which is one of this key alone.
-fn check(content: &[u8], key: KeyRef<'_>, hasher: KeyHasher) -> [u8; 4] {
+/// Returns the checksum that binds an encoded context to its key and table.
+fn context_checksum(content: &[u8], key: KeyRef<'_>, hasher: KeyHasher) -> [u8; 4] {
     let place = [&key.hash.to_le_bytes()[..], &[key.table.index() as u8], content].concat();
     (hasher.hash(&place) as u32).to_le_bytes()
 }
 
-/// A context as a client is given it: hexadecimal digits, the last eight a check.
-fn token(context: &Context, key: KeyRef<'_>, hasher: KeyHasher) -> Vec<u8> {
+/// Encodes a context for a client as hexadecimal digits. The last eight digits are a checksum.
+fn encode_context(context: &Context, key: KeyRef<'_>, hasher: KeyHasher) -> Vec<u8> {
     let mut bytes = Vec::new();
     context.write(&mut bytes);
-    bytes.extend_from_slice(&check(&bytes, key, hasher));
+    bytes.extend_from_slice(&context_checksum(&bytes, key, hasher));
     bytes.iter().flat_map(|byte| format!("{byte:02x}").into_bytes()).collect()
 }
 
-/// The context that a client has given back; the empty word has seen nothing.
+/// Parses and validates a context from a client. An empty string is the empty context.
 fn context(word: &[u8], key: KeyRef<'_>, hasher: KeyHasher) -> Result<Context, &'static str> {
     const NONE: &str = "ERR that is no context of this key: give the one that V.GET has answered, or an empty string";
     if word.is_empty() {
@@ -430,10 +441,10 @@ fn context(word: &[u8], key: KeyRef<'_>, hasher: KeyHasher) -> Result<Context, &
     let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
     let bytes = bytes.ok_or(NONE)?;
     let (mut content, sum) = bytes.split_last_chunk::<4>().ok_or(NONE)?;
-    if check(content, key, hasher) != *sum {
+    if context_checksum(content, key, hasher) != *sum {
         return Err(NONE);
     }
-    let context = Context::read(&mut content).filter(Context::is_sound);
+    let context = Context::read(&mut content).filter(Context::is_valid);
     context.filter(|_| content.is_empty()).ok_or(NONE)
 }
 
@@ -442,34 +453,37 @@ const MERGES: &str =
 
 const STRONG: &str = "ERR the table is strong: its keys have one value each, see GET and SET";
 
-fn v_get(call: &mut Call<'_>) -> Answer {
+fn v_get(call: &mut Call<'_>) -> CommandResult {
     if call.tables.rule(call.table).ok_or(STRONG)? == SiblingRule::Merged {
         return Err(MERGES.into());
     }
     check_quorum(call, 1, b"read")?;
     let (key, now, hasher) = (call.key(), call.now, call.tables.hasher());
     let record = held(call, key);
-    let living = || record.siblings().iter().filter(|one| one.lives(now));
+    let living = || record.siblings().iter().filter(|one| one.is_live(now));
     call.reply.array(2);
-    call.reply.bulk(&token(record.seen(), key, hasher));
+    call.reply.bulk(&encode_context(record.seen(), key, hasher));
     call.reply.array(living().count());
     living().for_each(|sibling| call.reply.bulk(&sibling.value));
     Ok(())
 }
 
-fn v_set(call: &mut Call<'_>) -> Answer {
+fn v_set(call: &mut Call<'_>) -> CommandResult {
     check_quorum(call, 3, b"write")?;
     replace(call, Some(call.args.get(2).to_vec()))
 }
 
-fn v_del(call: &mut Call<'_>) -> Answer {
+fn v_del(call: &mut Call<'_>) -> CommandResult {
     check_quorum(call, 2, b"write")?;
     replace(call, None)
 }
 
-/// Replaces what the client has seen. No context is answered: it would have seen the values beside this one too,
-/// which the client has not.
-fn replace(call: &mut Call<'_>, value: Option<Vec<u8>>) -> Answer {
+/// Replaces the siblings that the client's context covers with `value`, or deletes them if `value`
+/// is `None`.
+///
+/// The reply contains no new context, because that context would also cover concurrent siblings
+/// that the client has not read.
+fn replace(call: &mut Call<'_>, value: Option<Vec<u8>>) -> CommandResult {
     if call.tables.rule(call.table) == Some(SiblingRule::Merged) {
         return Err(MERGES.into());
     }
@@ -495,26 +509,27 @@ fn replace(call: &mut Call<'_>, value: Option<Vec<u8>>) -> Answer {
 /// message with a wrong address, replies with the current address.
 fn admit(
     reply: &mut Reply<'_>,
-    copy: &mut EventualCopy,
+    copy: &mut EventualReplica,
     envelope: &[u8],
-) -> Result<Option<CopyEnvelope>, &'static str> {
-    let envelope = CopyEnvelope::read(envelope).ok_or("ERR invalid envelope")?;
+) -> Result<Option<ReplicationEnvelope>, &'static str> {
+    let envelope = ReplicationEnvelope::read(envelope).ok_or("ERR invalid envelope")?;
     if envelope.to != copy.address() {
         let mut address = Vec::new();
         copy.address().write(&mut address);
         reply.bulk(&address);
         return Ok(None);
     }
-    if copy.progress.is_retired(envelope.from) && kept(Rule::RetiredWritersAreRejected) {
+    if copy.progress.is_retired(envelope.from) && enabled(Rule::RetiredWritersAreRejected) {
         return Err("ERR the sender has been replaced by a newer copy on its node");
     }
     copy.progress.add_writer(envelope.from);
     Ok(Some(envelope))
 }
 
-/// Adds what another copy holds of the key, and frees the values that have expired: all that an empty record does.
-fn v_merge(call: &mut Call<'_>) -> Answer {
-    let (key, told) = (call.key(), call.args.get(1));
+/// Merges another replica's record of the key, and frees expired values. Merging an empty record
+/// only frees expired values.
+fn v_merge(call: &mut Call<'_>) -> CommandResult {
+    let (key, received) = (call.key(), call.args.get(1));
     with_copy(call, |call, copy| {
         // Only the logs of earlier versions have no envelopes.
         if call.args.len() > 2 && admit(&mut call.reply, copy, call.args.get(2))?.is_none() {
@@ -522,22 +537,23 @@ fn v_merge(call: &mut Call<'_>) -> Answer {
         }
         let merges = copy.rules[key.table.index()] == Some(SiblingRule::Merged);
         let none = Context::default();
-        let watermark = match kept(Rule::MergesRespectTheWatermark) {
+        let watermark = match enabled(Rule::MergesRespectTheWatermark) {
             true => copy.progress.watermark(),
             false => &none,
         };
-        // As a rule one copy writes after the other, and what it says is all that there is.
+        // Fast path: writes are usually sequential, so the received record supersedes the local
+        // one.
         if !merges
-            && let Some(expires) = Record::succeeds(told, call.tables.content(key), watermark)
+            && let Some(expires) = Record::supersedes(received, call.tables.content(key), watermark)
             && expires.is_none_or(|expires| expires > call.now)
         {
-            put(call, copy, key, (told, expires), VALUE_BYTES_MAX)?;
+            put(call, copy, key, (received, expires), VALUE_BYTES_MAX)?;
             call.reply.int(1);
             return Ok(());
         }
-        let other = Record::read_from(told).ok_or("ERR that is no record")?;
+        let other = Record::read_from(received).ok_or("ERR that is no record")?;
         let mut record = held(call, key);
-        let is_deleted = |one: &Sibling| watermark.sees(one.dot) && !record.holds(one.dot);
+        let is_deleted = |one: &Sibling| watermark.contains(one.dot) && !record.holds(one.dot);
         let sender_is_stale = other.siblings().iter().any(is_deleted);
         let was_absent = record.seen().is_empty();
         let covered = record.cover(other.seen(), watermark);
@@ -554,20 +570,21 @@ fn v_merge(call: &mut Call<'_>) -> Answer {
         }
         if sender_is_stale {
             // The sender may have missed a deletion whose tombstone is gone.
-            copy.news.write(key, &record.to_bytes());
+            copy.delta.write(key, &record.to_bytes());
         }
         call.reply.int(i64::from(news));
         Ok(())
     })
 }
 
-/// Adopts the summary of an anti-entropy round. A copy's own summary advances the watermark of its writes.
-fn v_summary(call: &mut Call<'_>) -> Answer {
+/// Adopts the summary of an anti-entropy round. A replica's own summary advances the watermark of
+/// its writes.
+fn v_summary(call: &mut Call<'_>) -> CommandResult {
     let summary = RoundSummary::read(call.args.get(0)).ok_or("ERR invalid summary")?;
     let copy = call.tables.eventual_mut().as_deref_mut().ok_or(STRONG)?;
     if let Some(envelope) = admit(&mut call.reply, copy, call.args.get(1))? {
         copy.progress.complete_round(envelope.from.node(), summary);
-        // Advancing on every summary would make idle copies exchange summaries for ever.
+        // Advancing on every summary would make idle replicas exchange summaries for ever.
         if envelope.from == copy.replica {
             copy.progress.advance(copy.replica, call.now);
         }
@@ -576,8 +593,8 @@ fn v_summary(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// Replies with this copy's address, its watermark, and its record of the key if it has one.
-fn v_held(call: &mut Call<'_>) -> Answer {
+/// Replies with this replica's address, its watermark, and its record of the key if it has one.
+fn v_held(call: &mut Call<'_>) -> CommandResult {
     let copy = call.tables.eventual().ok_or(STRONG)?;
     let mut bytes = Vec::new();
     copy.address().write(&mut bytes);
@@ -587,9 +604,9 @@ fn v_held(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// Adds the values that a backup holds of the key as new writes. Their original dots may be below a
-/// watermark, where they would count as deleted.
-fn v_add(call: &mut Call<'_>) -> Answer {
+/// Implements `V.MERGE`, which adds a key's values from a backup as new writes. Their original dots
+/// may be below a watermark, where they would count as deleted.
+fn v_add(call: &mut Call<'_>) -> CommandResult {
     add_from_backup(call, |record, other, copy, now, merges| match merges {
         true => record.import_merged(other, copy.replica, now),
         false => record.import(other, copy.replica, now),
@@ -597,7 +614,7 @@ fn v_add(call: &mut Call<'_>) -> Answer {
 }
 
 /// Replays the `V.MERGE` of an earlier version, which kept the dots unless the key was deleted.
-fn v_add_with_dots(call: &mut Call<'_>) -> Answer {
+fn v_add_with_dots(call: &mut Call<'_>) -> CommandResult {
     add_from_backup(call, |record, other, copy, now, _| {
         match record.siblings().is_empty() && !record.seen().is_empty() {
             true => record.revive(other, copy.replica, now),
@@ -609,8 +626,8 @@ fn v_add_with_dots(call: &mut Call<'_>) -> Answer {
 /// Validates the arguments of `V.MERGE`, and stores the key's record if `add` changes it.
 fn add_from_backup(
     call: &mut Call<'_>,
-    add: fn(&mut Record, &Record, &EventualCopy, Millis, bool) -> bool,
-) -> Answer {
+    add: fn(&mut Record, &Record, &EventualReplica, Millis, bool) -> bool,
+) -> CommandResult {
     let rule = call
         .tables
         .rule(call.table)
@@ -631,7 +648,7 @@ fn add_from_backup(
     with_copy(call, |call, copy| {
         let mut record = held(call, key);
         if add(&mut record, &other, copy, call.now, merges) {
-            // Replicas that merged concurrent writes may hold more than one client may write.
+            // A record that merged concurrent writes may exceed the size limit for client writes.
             let (bytes, expires) = bytes_of(copy, key, &record);
             write_bytes(call, copy, key, (&bytes, expires), VALUE_BYTES_MAX)?;
         }
@@ -641,7 +658,7 @@ fn add_from_backup(
 }
 
 /// Removes a key whose record is still garbage at the given expiry horizon.
-fn v_collect(call: &mut Call<'_>) -> Answer {
+fn v_collect(call: &mut Call<'_>) -> CommandResult {
     let horizon = take_u64(&mut call.args.get(1)).map(Millis).ok_or(SYNTAX)?;
     let key = call.key();
     with_copy(call, |call, copy| {
@@ -655,20 +672,22 @@ fn v_collect(call: &mut Call<'_>) -> Answer {
     })
 }
 
-fn remove(call: &mut Call<'_>, copy: &mut EventualCopy, key: KeyRef<'_>) {
+fn remove(call: &mut Call<'_>, copy: &mut EventualReplica, key: KeyRef<'_>) {
     copy.change((key.table, key.hash), call.tables.content(key), &[]);
     // Expired keys are removed on access.
     call.tables.put(key.table, key.hash, key.name, &[], Expires::Never);
     call.tables.remove(key.table, key.hash, key.name);
 }
 
-/// Forgets a key whose record still has this digest. Only the logs of earlier versions contain this.
-fn v_forget(call: &mut Call<'_>) -> Answer {
+/// Removes a key whose record still has the given digest. Only the logs of earlier versions contain
+/// this operation.
+fn v_forget(call: &mut Call<'_>) -> CommandResult {
     let key = call.key();
     with_copy(call, |call, copy| {
         let held = call.tables.content(key);
         let digest = RecordDigest::of(held, call.tables.hasher()).sum.to_le_bytes();
-        // By the clock here it may live on: it is told again to those where it does not.
+        // Keep a record that is still live by the local clock. It will be sent again to the
+        // replicas that consider it expired.
         let record = Record::read_from(held).unwrap_or_default();
         let lives = match copy.rules[key.table.index()] {
             Some(SiblingRule::Merged) => record.merged(call.now).is_some(),
@@ -683,9 +702,9 @@ fn v_forget(call: &mut Call<'_>) -> Answer {
     })
 }
 
-/// Replies with this copy's address and clock. Adds the leaves of its hash tree and the number of its keys,
-/// unless the leaves have the given digest.
-fn v_leaves(call: &mut Call<'_>) -> Answer {
+/// Replies with this replica's address and clock. Adds the leaves of its hash tree and its key
+/// count, unless the leaves have the given digest.
+fn v_leaves(call: &mut Call<'_>) -> CommandResult {
     let copy = call.tables.eventual().ok_or(STRONG)?;
     let mut bytes = Vec::new();
     copy.address().write(&mut bytes);
@@ -699,8 +718,9 @@ fn v_leaves(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// The keys below a node of the hash tree, each with its table and the digest of its record.
-fn v_leaf(call: &mut Call<'_>) -> Answer {
+/// Replies with the keys below a node of the hash tree, each with its table and the digest of its
+/// record.
+fn v_leaf(call: &mut Call<'_>) -> CommandResult {
     let node = parse_int(call.args.get(0)).and_then(|node| u64::try_from(node).ok());
     let node = node.and_then(TreeNode::numbered).ok_or("ERR there is no such node")?;
     let copy = call.tables.eventual().ok_or(STRONG)?;
@@ -708,11 +728,11 @@ fn v_leaf(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// These keys in bytes: table, length, key, digest.
-fn keys_of(tables: &Tables, copy: &EventualCopy, node: TreeNode) -> Vec<u8> {
+/// Encodes the keys below `node`, each as table index, key length, key and record digest.
+fn keys_of(tables: &Tables, copy: &EventualReplica, node: TreeNode) -> Vec<u8> {
     let mut bytes = Vec::new();
     for table in TableIndex::all().filter(|table| copy.rules[table.index()].is_some()) {
-        tables.beginning(table, node.bits, node.depth, &mut |item| {
+        tables.for_each_with_prefix(table, node.bits, node.depth, &mut |item| {
             bytes.push(table.index() as u8);
             put_bytes(&mut bytes, item.key());
             let hash = tables.hasher().hash(item.key());

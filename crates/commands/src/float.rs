@@ -1,25 +1,26 @@
-//! The floating-point numbers of `INCRBYFLOAT`.
+//! Extended-precision floating-point arithmetic for `INCRBYFLOAT`.
 //!
-//! Redis adds in C's `long double`, which on the machines it is measured on has 64 bits of mantissa,
-//! and writes seventeen digits behind the point. Clients see the difference to 53 bits (0.1 + 10.5
-//! would be 10.59999999999999964), so these are the same numbers: rounded to the nearest, ties to
-//! even, when they are read and when they are added, and exact in between.
+//! Redis adds in C's `long double`, which has a 64-bit mantissa on x86-64, and prints 17 digits
+//! after the point. Clients would notice the 53 bits of an `f64`: 0.1 + 10.5 would be
+//! 10.59999999999999964. This module therefore emulates `long double`. Parsing and addition are
+//! computed exactly and then rounded to nearest, ties to even.
 
 use std::cmp::Ordering;
 
-/// The greatest exponent of two, and the least.
+/// The largest and smallest binary exponents.
 const EXPONENT_MAX: i64 = 16_383;
 const EXPONENT_MIN: i64 = -16_445;
-/// Bits of the mantissa.
+/// The width of the mantissa in bits.
 const MANTISSA_BITS: i64 = 64;
-/// Digits behind the point.
+/// The number of digits printed after the decimal point.
 const DIGITS: u32 = 17;
-/// The longest text read as a number.
+/// The length in bytes at which a text is too long to be parsed.
 const TEXT_BYTES_MAX: usize = 5 * 1024;
-/// Powers of ten beyond this are out of range whatever stands before them.
+/// The largest magnitude of a decimal exponent. Beyond it, any non-zero significand is out of
+/// range.
 const POWER_MAX: i64 = 2 * TEXT_BYTES_MAX as i64;
 
-/// A number of the form ± mantissa × 2 to the exponent.
+/// A number of the form ± `mantissa` × 2^`exponent`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Float {
     negative: bool,
@@ -27,13 +28,15 @@ pub(crate) struct Float {
     exponent: i64,
 }
 
-/// Whether the text is a name of infinity, which is read as a number and then always too great.
+/// Returns whether `text` spells infinity. Redis parses such a text as a number, and then rejects
+/// the result as out of range.
 pub(crate) fn is_infinite(text: &[u8]) -> bool {
     let name = text.strip_prefix(b"-").or(text.strip_prefix(b"+")).unwrap_or(text);
     name.eq_ignore_ascii_case(b"inf") || name.eq_ignore_ascii_case(b"infinity")
 }
 
-/// A natural number of any size, its least 32 bits first.
+/// An arbitrary-precision unsigned integer, stored as 32-bit limbs with the least significant
+/// first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Natural(Vec<u32>);
 
@@ -54,7 +57,7 @@ impl Natural {
         self.0.is_empty()
     }
 
-    /// Multiplies and adds.
+    /// Sets `self` to `self * factor + addend`.
     fn scale(&mut self, factor: u32, addend: u32) {
         let mut carry = u64::from(addend);
         for limb in &mut self.0 {
@@ -67,7 +70,7 @@ impl Natural {
         }
     }
 
-    /// Divides; returns the remainder.
+    /// Divides in place and returns the remainder.
     fn divide(&mut self, divisor: u32) -> u32 {
         let mut rest = 0;
         for limb in self.0.iter_mut().rev() {
@@ -102,8 +105,8 @@ impl Natural {
         shifted
     }
 
-    /// Drops the `by` lowest bits and rounds to the nearest, ties to even. `sticky` tells of bits
-    /// lost before.
+    /// Shifts right by `by` bits, rounding to nearest, ties to even. `sticky` indicates that
+    /// non-zero bits were discarded earlier.
     fn shift_right(&self, by: i64, sticky: bool) -> Natural {
         if by <= 0 {
             return self.shift_left(-by);
@@ -151,7 +154,7 @@ impl Natural {
         by_length.then_with(|| self.0.iter().rev().cmp(other.0.iter().rev()))
     }
 
-    /// Its digits, at least `width` of them.
+    /// Returns the decimal digits, padded with leading zeros to at least `width`.
     fn digits(mut self, width: usize) -> String {
         let mut digits = Vec::new();
         while !self.is_zero() || digits.len() < width {
@@ -168,8 +171,8 @@ impl Natural {
     }
 }
 
-/// The digits before an exponent as one number, what follows them, and how many of them stand
-/// behind the point, as a negative power of the base. Nothing if there is no digit.
+/// Parses the significand at the start of `text`. Returns its digits as one integer, the remaining
+/// text, and the negated number of digits after the point. Returns `None` if there are no digits.
 fn significand(text: &[u8], base: u32) -> Option<(Natural, &[u8], i64)> {
     let mut number = Natural::default();
     let (mut digits, mut power) = (0, 0i64);
@@ -188,8 +191,9 @@ fn significand(text: &[u8], base: u32) -> Option<(Natural, &[u8], i64)> {
     (digits > 0).then_some((number, &[], power))
 }
 
-/// The exponent behind a number's digits, 0 if nothing is there, nothing if something else is.
-fn power_of(text: &[u8], letters: [u8; 2]) -> Option<i64> {
+/// Parses an exponent suffix that starts with one of `letters`. Returns 0 if `text` is empty, and
+/// `None` if it is not a valid exponent.
+fn parse_exponent(text: &[u8], letters: [u8; 2]) -> Option<i64> {
     let [letter, exponent @ ..] = text else { return Some(0) };
     let (less, exponent) = match exponent {
         [b'-', exponent @ ..] => (true, exponent),
@@ -206,13 +210,13 @@ fn power_of(text: &[u8], letters: [u8; 2]) -> Option<i64> {
 }
 
 impl Float {
-    /// Rounds a natural number × 2 to the exponent; nothing if it is too great. `sticky` tells that
-    /// it is a little greater than that.
+    /// Rounds `number` × 2^`exponent` to the nearest `Float`, or returns `None` on overflow.
+    /// `sticky` indicates that the exact value is slightly larger than `number`.
     fn round(negative: bool, number: &Natural, exponent: i64, sticky: bool) -> Option<Float> {
         if number.is_zero() {
             return Some(Float { negative, mantissa: 0, exponent: 0 });
         }
-        // Below the least exponent the mantissa gets shorter.
+        // Subnormal numbers have fewer mantissa bits.
         let drop = (number.bits() - MANTISSA_BITS).max(EXPONENT_MIN - exponent);
         let (mut rounded, mut exponent) = (number.clone(), exponent);
         if drop > 0 || sticky {
@@ -230,8 +234,8 @@ impl Float {
         Some(Float { negative, mantissa: limb(1) << 32 | limb(0), exponent })
     }
 
-    /// Reads a number as C's `strtold` does, decimal or hexadecimal, the whole text. Neither spaces
-    /// nor names (`inf`, `nan`) are numbers.
+    /// Parses all of `text` as a decimal or hexadecimal number, like C's `strtold`. Whitespace,
+    /// `inf` and `nan` are rejected.
     pub(crate) fn parse(text: &[u8]) -> Option<Float> {
         if text.len() >= TEXT_BYTES_MAX {
             return None;
@@ -242,14 +246,14 @@ impl Float {
             text => (false, text),
         };
         if let [b'0', b'x' | b'X', text @ ..] = text {
-            // A digit stands for four bits, and the exponent is one of two.
+            // Each hexadecimal digit is four bits, and the `p` exponent is a power of two.
             let (number, behind, power) = significand(text, 16)?;
-            let exponent = power * 4 + power_of(behind, *b"pP")?;
+            let exponent = power * 4 + parse_exponent(behind, *b"pP")?;
             let float = Float::round(negative, &number, exponent, false)?;
             return (number.is_zero() || float.mantissa != 0).then_some(float);
         }
         let (mut number, behind, power) = significand(text, 10)?;
-        let power = power + power_of(behind, *b"eE")?;
+        let power = power + parse_exponent(behind, *b"eE")?;
         if number.is_zero() {
             return Some(Float { negative, mantissa: 0, exponent: 0 });
         }
@@ -259,7 +263,8 @@ impl Float {
         let mut exponent = 0;
         let mut sticky = false;
         if power < 0 {
-            // Room for the quotient's bits: a digit takes less than four.
+            // Scale up so that the quotient keeps enough bits. Each division by ten costs fewer
+            // than four.
             let room = MANTISSA_BITS + 2 - power * 4;
             number = number.shift_left(room);
             exponent = -room;
@@ -273,19 +278,19 @@ impl Float {
             }
             left -= u64::from(step);
         }
-        // What is too small for any number but zero is none.
+        // Reject a number that underflows to zero.
         Float::round(negative, &number, exponent, sticky).filter(|float| float.mantissa != 0)
     }
 
-    /// The nearest number of 53 bits.
+    /// Converts to the nearest `f64`.
     pub(crate) fn to_f64(&self) -> f64 {
-        // In two steps, since a power of two may be less than the least number.
+        // Scale in two steps, because the full power of two may underflow an `f64`.
         let power = self.exponent.clamp(-2200, 2200) as i32;
         let number = self.mantissa as f64 * 2f64.powi(power / 2) * 2f64.powi(power - power / 2);
         if self.negative { -number } else { number }
     }
 
-    /// The sum, or nothing if it is too great.
+    /// Returns the sum, or `None` on overflow.
     pub(crate) fn add(&self, other: &Float) -> Option<Float> {
         let exponent = self.exponent.min(other.exponent);
         let align =
@@ -308,7 +313,7 @@ impl Float {
         }
     }
 
-    /// The number's decimal digits, seventeen behind the point at most, without zeros at the end.
+    /// Formats the number in decimal, with at most 17 digits after the point and no trailing zeros.
     pub(crate) fn text(&self) -> String {
         let mut number = Natural::from(self.mantissa);
         (0..DIGITS).for_each(|_| number.scale(10, 0));
@@ -331,9 +336,9 @@ mod tests {
         a.add(&b).map_or("too great".into(), |sum| sum.text())
     }
 
-    /// The sums are redis-server's on x86-64.
+    /// The expected sums come from redis-server on x86-64.
     #[test]
-    fn sums_are_those_of_long_doubles() {
+    fn sums_match_long_double() {
         let cases = [
             ("10.5", "0.1", "10.6"),
             ("3.0e3", "200", "3200"),
@@ -358,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_number_is_refused() {
+    fn invalid_numbers_are_rejected() {
         let others = [
             "",
             "-",

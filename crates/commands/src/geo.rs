@@ -1,18 +1,18 @@
-//! Commands on places: sorted sets whose scores are geohashes ([`geohash`]).
+//! Geospatial commands, which operate on sorted sets whose scores are geohashes ([`geohash`]).
 //!
-//! A search reads the source and nothing else before it looks at its options, so that what is wrong is
-//! told in the order in which Redis finds it.
+//! A search looks up its source key before it parses any option, so that errors are reported in the
+//! same order as in Redis.
 
 mod geohash;
 
 use super::double;
 use super::reply::Reply;
-use super::sorted_sets::{Adding, NOT_A_FLOAT, add, store_at};
+use super::sorted_sets::{NOT_A_FLOAT, ZaddOptions, add, store_at};
 use super::spec::{
-    ANSWERS_VALUES, CommandGroup, DENYOOM, Doc, GOES_THROUGH, KEY, MOVABLE_KEYS, READONLY, Spec,
-    Split, TWO_KEYS, WRITE, data, reaching,
+    CommandGroup, DENYOOM, Doc, KEY, MOVABLE_KEYS, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec,
+    Split, TWO_KEYS, WRITE, data, data_with_keys,
 };
-use super::{Answer, Call, CommandError, NOT_AN_INTEGER, SYNTAX, fallible};
+use super::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, fallible};
 use geohash::{GeoPoint, GeoShape, SearchArea};
 use quorate_base::ids::TableIndex;
 use quorate_batch::Args;
@@ -31,8 +31,8 @@ const fn doc(
     Doc { group: CommandGroup::Geo, since, complexity, summary, syntax }
 }
 
-const SEARCHES: u32 = READONLY | ANSWERS_VALUES;
-const MAY_STORE: u32 = WRITE | DENYOOM | ANSWERS_VALUES | GOES_THROUGH | MOVABLE_KEYS;
+const SEARCHES: u32 = READONLY | RETURNS_VALUES;
+const MAY_STORE: u32 = WRITE | DENYOOM | RETURNS_VALUES | SCANS_VALUES | MOVABLE_KEYS;
 
 const EACH: &str = "O(N) with N the number of members asked for";
 const NEAR: &str =
@@ -49,13 +49,13 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("3.2.0", EACH, "Tells the geohashes of members.", "key [member [member ...]]") },
     Spec { name: "geopos", arity: -2, flags: READONLY, keys: KEY, run: data(333, fallible!(geopos), Split::Single),
         doc: doc("3.2.0", EACH, "Tells the places of members.", "key [member [member ...]]") },
-    Spec { name: "georadius", arity: -6, flags: MAY_STORE, keys: KEY, run: reaching(334, fallible!(georadius), Split::Gather, reach::<5>),
+    Spec { name: "georadius", arity: -6, flags: MAY_STORE, keys: KEY, run: data_with_keys(334, fallible!(georadius), Split::Gather, visit_radius_keys::<5>),
         doc: doc("3.2.0", NEAR, "Lists or stores the members that are near a place.",
             "key longitude latitude radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]") },
     Spec { name: "georadius_ro", arity: -6, flags: SEARCHES, keys: KEY, run: data(335, fallible!(georadius_ro), Split::Single),
         doc: doc("3.2.10", NEAR, "Lists the members that are near a place.",
             "key longitude latitude radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC]") },
-    Spec { name: "georadiusbymember", arity: -5, flags: MAY_STORE, keys: KEY, run: reaching(336, fallible!(georadiusbymember), Split::Gather, reach::<4>),
+    Spec { name: "georadiusbymember", arity: -5, flags: MAY_STORE, keys: KEY, run: data_with_keys(336, fallible!(georadiusbymember), Split::Gather, visit_radius_keys::<4>),
         doc: doc("3.2.0", NEAR, "Lists or stores the members that are near one of them.",
             "key member radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]") },
     Spec { name: "georadiusbymember_ro", arity: -5, flags: SEARCHES, keys: KEY, run: data(337, fallible!(georadiusbymember_ro), Split::Single),
@@ -64,7 +64,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "geosearch", arity: -7, flags: SEARCHES, keys: KEY, run: data(338, fallible!(geosearch), Split::Single),
         doc: doc("6.2.0", NEAR, "Lists the members in a circle or a box.",
             "key FROMMEMBER member | FROMLONLAT longitude latitude BYRADIUS radius M | KM | FT | MI | BYBOX width height M | KM | FT | MI [ASC | DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]") },
-    Spec { name: "geosearchstore", arity: -8, flags: WRITE | DENYOOM | GOES_THROUGH, keys: TWO_KEYS, run: data(339, fallible!(geosearchstore), Split::Gather),
+    Spec { name: "geosearchstore", arity: -8, flags: WRITE | DENYOOM | SCANS_VALUES, keys: TWO_KEYS, run: data(339, fallible!(geosearchstore), Split::Gather),
         doc: doc("6.2.0", NEAR, "Stores the members in a circle or a box.",
             "destination source FROMMEMBER member | FROMLONLAT longitude latitude BYRADIUS radius M | KM | FT | MI | BYBOX width height M | KM | FT | MI [ASC | DESC] [COUNT count [ANY]] [STOREDIST]") },
 ];
@@ -73,7 +73,7 @@ fn number(word: &[u8], otherwise: &'static str) -> Result<f64, CommandError> {
     double::parse(word).ok_or_else(|| otherwise.into())
 }
 
-/// The place whose longitude is the argument at an index, its latitude the next one.
+/// Parses the longitude at argument index `at` and the latitude that follows it.
 fn position(args: Args<'_>, at: usize) -> Result<GeoPoint, CommandError> {
     let longitude = number(args.get(at), NOT_A_FLOAT)?;
     let latitude = number(args.get(at + 1), NOT_A_FLOAT)?;
@@ -82,7 +82,7 @@ fn position(args: Args<'_>, at: usize) -> Result<GeoPoint, CommandError> {
     })
 }
 
-/// How many metres a unit has.
+/// Parses a distance unit and returns its length in metres.
 fn unit(word: &[u8]) -> Result<f64, CommandError> {
     let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
     match () {
@@ -94,9 +94,9 @@ fn unit(word: &[u8]) -> Result<f64, CommandError> {
     }
 }
 
-fn geoadd(call: &mut Call<'_>) -> Answer {
+fn geoadd(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
-    let (mut how, mut first) = (Adding::default(), 1);
+    let (mut how, mut first) = (ZaddOptions::default(), 1);
     while first < args.len() {
         let is = |name: &[u8]| args.get(first).eq_ignore_ascii_case(name);
         match () {
@@ -117,7 +117,7 @@ fn geoadd(call: &mut Call<'_>) -> Answer {
     add(call, how, args.iter().skip(first + 2).step_by(3), &scores?)
 }
 
-fn geodist(call: &mut Call<'_>) -> Answer {
+fn geodist(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let unit = match args.len() {
         3 => 1.0,
@@ -127,13 +127,13 @@ fn geodist(call: &mut Call<'_>) -> Answer {
     let set = call.tables.sorted_set(call.key())?;
     let [one, other] = [1, 2].map(|at| set.score(args.get(at)).map(GeoPoint::of_score));
     match one.zip(other) {
-        Some((one, other)) => answer_distance(&mut call.reply, one.distance(other) / unit),
+        Some((one, other)) => reply_distance(&mut call.reply, one.distance(other) / unit),
         None => call.reply.nil(),
     }
     Ok(())
 }
 
-fn geohash_of(call: &mut Call<'_>) -> Answer {
+fn geohash_of(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let set = call.tables.sorted_set(call.key())?;
     call.reply.array(args.len().saturating_sub(1));
@@ -144,25 +144,25 @@ fn geohash_of(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn geopos(call: &mut Call<'_>) -> Answer {
+fn geopos(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let set = call.tables.sorted_set(call.key())?;
     call.reply.array(args.len().saturating_sub(1));
     for member in args.iter().skip(1) {
         match set.score(member) {
-            Some(score) => answer_position(&mut call.reply, GeoPoint::of_score(score)),
+            Some(score) => reply_position(&mut call.reply, GeoPoint::of_score(score)),
             None => call.reply.nil_array(),
         }
     }
     Ok(())
 }
 
-/// A distance with as many digits as make sense in every unit.
-fn answer_distance(reply: &mut Reply<'_>, distance: f64) {
+/// Writes a distance with four decimal places, which is enough for every unit.
+fn reply_distance(reply: &mut Reply<'_>, distance: f64) {
     reply.bulk(format!("{distance:.4}").as_bytes());
 }
 
-fn answer_position(reply: &mut Reply<'_>, position: GeoPoint) {
+fn reply_position(reply: &mut Reply<'_>, position: GeoPoint) {
     reply.array(2);
     for degrees in [position.longitude, position.latitude] {
         let text = format!("{degrees:.17}");
@@ -170,59 +170,60 @@ fn answer_position(reply: &mut Reply<'_>, position: GeoPoint) {
     }
 }
 
-/// How a command names what it searches, and whether it stores what it finds.
+/// The kind of search command, which determines the argument syntax and whether results can be
+/// stored.
 #[derive(Clone, Copy, PartialEq)]
-enum Asks {
-    /// `GEORADIUS`: a place and a radius, in this order.
+enum SearchKind {
+    /// `GEORADIUS`: coordinates followed by a radius.
     AroundPlace { may_store: bool },
-    /// `GEORADIUSBYMEMBER`: a member and a radius, in this order.
+    /// `GEORADIUSBYMEMBER`: a member followed by a radius.
     AroundMember { may_store: bool },
-    /// `GEOSEARCH`: by options.
+    /// `GEOSEARCH`: the centre and shape are given as options.
     ByOptions,
-    /// `GEOSEARCHSTORE`: by options, behind the destination.
+    /// `GEOSEARCHSTORE`: like `GEOSEARCH`, with a destination key first.
     ToStore,
 }
 
-/// In which order members are listed.
+/// The sort order of the results, by distance from the centre.
 #[derive(Clone, Copy, PartialEq)]
-enum Nearness {
+enum GeoSortOrder {
     Nearest,
     Farthest,
 }
 
-/// What is told of a member besides its name.
+/// The optional fields in the reply for each member (`WITHDIST`, `WITHHASH`, `WITHCOORD`).
 #[derive(Clone, Copy, Default, PartialEq)]
-struct Shown {
+struct GeoReplyFields {
     distance: bool,
     hash: bool,
     position: bool,
 }
 
-/// A search as its arguments have it.
+/// The parsed arguments of a search.
 struct GeoSearch<'a> {
     area: SearchArea,
-    /// At most so many members.
+    /// The maximum number of results (`COUNT`).
     limit: Option<usize>,
-    /// Those found first will do.
+    /// Whether the search stops at the first `limit` matches (`ANY`).
     any: bool,
-    order: Option<Nearness>,
-    shown: Shown,
+    order: Option<GeoSortOrder>,
+    shown: GeoReplyFields,
     destination: Option<&'a [u8]>,
-    /// Distances are stored, not geohashes.
+    /// Whether distances are stored instead of geohashes (`STOREDIST`).
     distances: bool,
 }
 
-/// A member in the area.
-struct Found<'s> {
+/// A member inside the search area.
+struct GeoMatch<'s> {
     nth: usize,
     member: Text<'s>,
     score: f64,
     position: GeoPoint,
-    /// From the centre, in the unit of the search.
+    /// The distance from the centre, in the search's unit.
     distance: f64,
 }
 
-/// The place of a member, which has to be there unless nothing is.
+/// Returns the position of `member`. A missing member is an error unless the set is empty.
 fn centre(set: SortedSetRef<'_>, member: &[u8]) -> Result<GeoPoint, CommandError> {
     match set.score(member) {
         Some(score) => Ok(GeoPoint::of_score(score)),
@@ -231,7 +232,7 @@ fn centre(set: SortedSetRef<'_>, member: &[u8]) -> Result<GeoPoint, CommandError
     }
 }
 
-/// The radius that is the argument at an index, and the unit behind it.
+/// Parses the radius at argument index `at` and the unit that follows it.
 fn circle(args: Args<'_>, at: usize) -> Result<(GeoShape, f64), CommandError> {
     let radius = number(args.get(at), "ERR need numeric radius")?;
     if radius < 0.0 {
@@ -240,7 +241,7 @@ fn circle(args: Args<'_>, at: usize) -> Result<(GeoShape, f64), CommandError> {
     Ok((GeoShape::Circle { radius }, unit(args.get(at + 1))?))
 }
 
-/// The width that is the argument at an index, and the height and the unit behind it.
+/// Parses the width at argument index `at`, and the height and unit that follow it.
 fn rectangle(args: Args<'_>, at: usize) -> Result<(GeoShape, f64), CommandError> {
     let width = number(args.get(at), "ERR need numeric width")?;
     let height = number(args.get(at + 1), "ERR need numeric height")?;
@@ -250,7 +251,7 @@ fn rectangle(args: Args<'_>, at: usize) -> Result<(GeoShape, f64), CommandError>
     Ok((GeoShape::Box { width, height }, unit(args.get(at + 2))?))
 }
 
-/// How many members are wanted.
+/// Parses the argument of `COUNT`.
 fn count(word: &[u8]) -> Result<usize, CommandError> {
     let count = parse_int(word).ok_or(NOT_AN_INTEGER)?;
     let count = usize::try_from(count).ok().filter(|count| *count > 0);
@@ -258,29 +259,29 @@ fn count(word: &[u8]) -> Result<usize, CommandError> {
 }
 
 impl<'a> GeoSearch<'a> {
-    /// Reads the arguments of a command that searches a sorted set.
-    fn read(args: Args<'a>, asks: Asks, set: SortedSetRef<'_>) -> Result<Self, CommandError> {
+    /// Parses the arguments of a command that searches `set`.
+    fn read(args: Args<'a>, kind: SearchKind, set: SortedSetRef<'_>) -> Result<Self, CommandError> {
         let (mut member, mut place) = (None, None);
         let (mut around, mut inside) = (None, None);
-        let (may_store, mut at) = match asks {
-            Asks::AroundPlace { may_store } => {
+        let (may_store, mut at) = match kind {
+            SearchKind::AroundPlace { may_store } => {
                 place = Some(position(args, 1)?);
                 around = Some(circle(args, 3)?);
                 (may_store, 5)
             }
-            Asks::AroundMember { may_store } => {
+            SearchKind::AroundMember { may_store } => {
                 member = Some(centre(set, args.get(1))?);
-                // Where there is nothing to search, Redis does not look at the radius.
+                // Redis does not validate the radius if the key is missing.
                 let nothing = (GeoShape::Circle { radius: 0.0 }, 1.0);
                 around = Some(if set.is_empty() { nothing } else { circle(args, 2)? });
                 (may_store, 4)
             }
-            Asks::ByOptions => (false, 1),
-            Asks::ToStore => (false, 2),
+            SearchKind::ByOptions => (false, 1),
+            SearchKind::ToStore => (false, 2),
         };
-        let by_options = matches!(asks, Asks::ByOptions | Asks::ToStore);
-        let stores = asks == Asks::ToStore;
-        let mut shown = Shown::default();
+        let by_options = matches!(kind, SearchKind::ByOptions | SearchKind::ToStore);
+        let stores = kind == SearchKind::ToStore;
+        let mut shown = GeoReplyFields::default();
         let (mut limit, mut any, mut order) = (None, false, None);
         let (mut destination, mut distances) = (stores.then(|| args.get(0)), false);
         while at < args.len() {
@@ -292,8 +293,8 @@ impl<'a> GeoSearch<'a> {
                 () if is(b"withhash") => shown.hash = true,
                 () if is(b"withcoord") => shown.position = true,
                 () if is(b"any") => any = true,
-                () if is(b"asc") => order = Some(Nearness::Nearest),
-                () if is(b"desc") => order = Some(Nearness::Farthest),
+                () if is(b"asc") => order = Some(GeoSortOrder::Nearest),
+                () if is(b"desc") => order = Some(GeoSortOrder::Farthest),
                 () if is(b"count") && left >= 1 => {
                     limit = Some(count(args.get(at + 1))?);
                     words = 2;
@@ -326,7 +327,7 @@ impl<'a> GeoSearch<'a> {
             at += words;
         }
         let name = if stores { "GEOSEARCHSTORE" } else { "GEOSEARCH" };
-        if destination.is_some() && shown != Shown::default() {
+        if destination.is_some() && shown != GeoReplyFields::default() {
             let option = if stores { name } else { "STORE option in GEORADIUS" };
             let why = "is not compatible with WITHDIST, WITHHASH and WITHCOORD options";
             return Err(format!("ERR {option} {why}").into());
@@ -338,17 +339,17 @@ impl<'a> GeoSearch<'a> {
             return Err("ERR the ANY argument requires COUNT argument".into());
         }
         if limit.is_some() && !any {
-            order = order.or(Some(Nearness::Nearest));
+            order = order.or(Some(GeoSortOrder::Nearest));
         }
         let area = SearchArea { centre, shape, unit };
         Ok(GeoSearch { area, limit, any, order, shown, destination, distances })
     }
 
-    /// The members that are wanted, in their order.
+    /// Returns the matching members, sorted and limited as requested.
     ///
-    /// Members that are as far away as each other stay in the order of the search. Redis may put them
-    /// otherwise, or take others of them, where there are more than are wanted.
-    fn find<'s>(&self, set: SortedSetRef<'s>) -> Vec<Found<'s>> {
+    /// Members at equal distance stay in scan order. When `COUNT` truncates the result, Redis may
+    /// order or select such members differently.
+    fn find<'s>(&self, set: SortedSetRef<'s>) -> Vec<GeoMatch<'s>> {
         let enough = self.limit.filter(|_| self.any);
         let mut found = Vec::new();
         'search: for (min, max) in self.area.scores() {
@@ -357,7 +358,7 @@ impl<'a> GeoSearch<'a> {
                 let position = GeoPoint::of_score(score);
                 let Some(distance) = self.area.distance(position) else { continue };
                 let distance = distance / self.area.unit;
-                found.push(Found { nth: found.len(), member, score, position, distance });
+                found.push(GeoMatch { nth: found.len(), member, score, position, distance });
                 if enough == Some(found.len()) {
                     break 'search;
                 }
@@ -365,12 +366,12 @@ impl<'a> GeoSearch<'a> {
         }
         let limit = self.limit.unwrap_or(usize::MAX);
         if let Some(order) = self.order {
-            let compare = |one: &Found<'_>, other: &Found<'_>| {
+            let compare = |one: &GeoMatch<'_>, other: &GeoMatch<'_>| {
                 let nearer = one.distance.total_cmp(&other.distance);
-                let nearer = if order == Nearness::Nearest { nearer } else { nearer.reverse() };
+                let nearer = if order == GeoSortOrder::Nearest { nearer } else { nearer.reverse() };
                 nearer.then(one.nth.cmp(&other.nth))
             };
-            // What is not wanted need not be sorted.
+            // Discard the members beyond the limit before sorting.
             if limit < found.len() {
                 found.select_nth_unstable_by(limit - 1, compare);
                 found.truncate(limit);
@@ -380,8 +381,8 @@ impl<'a> GeoSearch<'a> {
         found
     }
 
-    fn answer(&self, found: &[Found<'_>], reply: &mut Reply<'_>) {
-        let Shown { distance, hash, position } = self.shown;
+    fn write_reply(&self, found: &[GeoMatch<'_>], reply: &mut Reply<'_>) {
+        let GeoReplyFields { distance, hash, position } = self.shown;
         let details = [distance, hash, position].into_iter().filter(|shown| *shown).count();
         reply.array(found.len());
         for place in found {
@@ -390,62 +391,62 @@ impl<'a> GeoSearch<'a> {
             }
             reply.bulk(&place.member);
             if distance {
-                answer_distance(reply, place.distance);
+                reply_distance(reply, place.distance);
             }
             if hash {
-                // What is too great for an integer is the least one, as C has it.
+                // A score that overflows an `i64` becomes `i64::MIN`, as with Redis's C cast.
                 let is_one = place.score < i64::MAX as f64;
                 reply.int(if is_one { place.score as i64 } else { i64::MIN });
             }
             if position {
-                answer_position(reply, place.position);
+                reply_position(reply, place.position);
             }
         }
     }
 }
 
-fn search(call: &mut Call<'_>, asks: Asks) -> Answer {
-    let source = call.key_at(usize::from(asks == Asks::ToStore));
+fn search(call: &mut Call<'_>, kind: SearchKind) -> CommandResult {
+    let source = call.key_at(usize::from(kind == SearchKind::ToStore));
     let set = call.tables.sorted_set(source)?;
-    let search = GeoSearch::read(call.args, asks, set)?;
+    let search = GeoSearch::read(call.args, kind, set)?;
     let found = search.find(set);
     let Some(name) = search.destination else {
-        search.answer(&found, &mut call.reply);
+        search.write_reply(&found, &mut call.reply);
         return Ok(());
     };
-    let score = |place: &Found<'_>| if search.distances { place.distance } else { place.score };
+    let score = |place: &GeoMatch<'_>| if search.distances { place.distance } else { place.score };
     let members: Vec<_> = found.iter().map(|place| (place.member.to_vec(), score(place))).collect();
     let hash = call.tables.hasher().hash(name);
     store_at(call, KeyRef { table: call.table, hash, name }, &members)
 }
 
-fn georadius(call: &mut Call<'_>) -> Answer {
-    search(call, Asks::AroundPlace { may_store: true })
+fn georadius(call: &mut Call<'_>) -> CommandResult {
+    search(call, SearchKind::AroundPlace { may_store: true })
 }
 
-fn georadius_ro(call: &mut Call<'_>) -> Answer {
-    search(call, Asks::AroundPlace { may_store: false })
+fn georadius_ro(call: &mut Call<'_>) -> CommandResult {
+    search(call, SearchKind::AroundPlace { may_store: false })
 }
 
-fn georadiusbymember(call: &mut Call<'_>) -> Answer {
-    search(call, Asks::AroundMember { may_store: true })
+fn georadiusbymember(call: &mut Call<'_>) -> CommandResult {
+    search(call, SearchKind::AroundMember { may_store: true })
 }
 
-fn georadiusbymember_ro(call: &mut Call<'_>) -> Answer {
-    search(call, Asks::AroundMember { may_store: false })
+fn georadiusbymember_ro(call: &mut Call<'_>) -> CommandResult {
+    search(call, SearchKind::AroundMember { may_store: false })
 }
 
-fn geosearch(call: &mut Call<'_>) -> Answer {
-    search(call, Asks::ByOptions)
+fn geosearch(call: &mut Call<'_>) -> CommandResult {
+    search(call, SearchKind::ByOptions)
 }
 
-fn geosearchstore(call: &mut Call<'_>) -> Answer {
-    search(call, Asks::ToStore)
+fn geosearchstore(call: &mut Call<'_>) -> CommandResult {
+    search(call, SearchKind::ToStore)
 }
 
-/// The keys of a `GEORADIUS` whose options begin at `OPTIONS`: the source, and the destination if there
-/// is one.
-fn reach<const OPTIONS: usize>(
+/// Visits the keys of a `GEORADIUS` or `GEORADIUSBYMEMBER` whose options start at index `OPTIONS`:
+/// the source, and the destination if there is one.
+fn visit_radius_keys<const OPTIONS: usize>(
     table: TableIndex,
     args: Args<'_>,
     visit: &mut dyn FnMut(TableIndex, &[u8]),

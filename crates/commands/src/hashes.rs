@@ -1,16 +1,19 @@
-//! Commands on hashes.
+//! Hash commands.
 //!
-//! Those on the expiry of fields are Redis's of 7.4 and 8. A field is gone at its expiry, as a key is.
+//! The field expiry commands follow Redis 7.4 and 8. Like a key, a field ceases to exist at its
+//! expiry time.
 
 use super::float::{Float, is_infinite};
 use super::reply::Reply;
-use super::scan::{ElementScan, answer_elements};
+use super::scan::{ElementScan, write_scan_reply};
 use super::spec::{
-    ANSWERS_VALUES, CommandGroup, DENYOOM, Doc, FAST, GOES_THROUGH, KEY, READONLY, Spec, Split,
+    CommandGroup, DENYOOM, Doc, FAST, KEY, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split,
     WRITE, data,
 };
 use super::strings::Unit;
-use super::{Answer, Call, CommandError, NOT_AN_INTEGER, SYNTAX, fallible, wrong_arity_text};
+use super::{
+    Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, fallible, wrong_arity_text,
+};
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
 use quorate_store::hash::HashMut;
@@ -42,11 +45,11 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("2.0.0", "O(1)", "Sets a field of a hash that does not have it.", "key field value") },
     Spec { name: "hmget", arity: -3, flags: READONLY | FAST, keys: KEY, run: data(104, fallible!(hmget), Split::Single),
         doc: doc("2.0.0", FIELDS, "Reads several fields of a hash.", "key field [field ...]") },
-    Spec { name: "hgetall", arity: 2, flags: READONLY | ANSWERS_VALUES, keys: KEY, run: data(105, fallible!(hgetall), Split::Single),
+    Spec { name: "hgetall", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(105, fallible!(hgetall), Split::Single),
         doc: doc("2.0.0", ALL, "Reads all fields of a hash with their values.", "key") },
-    Spec { name: "hkeys", arity: 2, flags: READONLY | ANSWERS_VALUES, keys: KEY, run: data(106, fallible!(hkeys), Split::Single),
+    Spec { name: "hkeys", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(106, fallible!(hkeys), Split::Single),
         doc: doc("2.0.0", ALL, "Lists the fields of a hash.", "key") },
-    Spec { name: "hvals", arity: 2, flags: READONLY | ANSWERS_VALUES, keys: KEY, run: data(107, fallible!(hvals), Split::Single),
+    Spec { name: "hvals", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(107, fallible!(hvals), Split::Single),
         doc: doc("2.0.0", ALL, "Lists the values of a hash.", "key") },
     Spec { name: "hlen", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(108, fallible!(hlen), Split::Single),
         doc: doc("2.0.0", "O(1)", "Tells how many fields a hash has.", "key") },
@@ -60,9 +63,9 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("2.0.0", "O(1)", "Adds a number to a field's integer, which begins at 0.", "key field increment") },
     Spec { name: "hincrbyfloat", arity: 4, flags: CHANGES, keys: KEY, run: data(113, fallible!(hincrbyfloat), Split::Single),
         doc: doc("2.6.0", "O(1)", "Adds a floating-point number to a field's number, which begins at 0.", "key field increment") },
-    Spec { name: "hrandfield", arity: -2, flags: READONLY | ANSWERS_VALUES, keys: KEY, run: data(114, fallible!(hrandfield), Split::Single),
+    Spec { name: "hrandfield", arity: -2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(114, fallible!(hrandfield), Split::Single),
         doc: doc("6.2.0", "O(N) with N the number of fields answered", "Names fields of a hash by chance.", "key [count [WITHVALUES]]") },
-    Spec { name: "hscan", arity: -3, flags: READONLY | GOES_THROUGH, keys: KEY, run: data(115, fallible!(hscan), Split::Single),
+    Spec { name: "hscan", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(115, fallible!(hscan), Split::Single),
         doc: doc("2.8.0", "O(1) a call, O(N) a whole scan", "Lists the fields of a hash with their values, a few at a time.", "key cursor [MATCH pattern] [COUNT count]") },
     Spec { name: "hexpire", arity: -6, flags: CHANGES, keys: KEY, run: data(116, fallible!(hexpire), Split::Single),
         doc: doc("7.4.0", FIELDS, "Has fields of a hash expire after seconds.", "key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]") },
@@ -92,25 +95,25 @@ pub(super) const COMMANDS: &[Spec] = &[
             "key [FNX | FXX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL] FIELDS numfields field value [field value ...]") },
 ];
 
-fn hget(call: &mut Call<'_>) -> Answer {
+fn hget(call: &mut Call<'_>) -> CommandResult {
     let value = call.tables.hash(call.key())?.get(call.args.get(1));
     call.reply.bulk_or_nil(value.as_deref());
     Ok(())
 }
 
-fn hset(call: &mut Call<'_>) -> Answer {
+fn hset(call: &mut Call<'_>) -> CommandResult {
     let new = set_pairs(call, "hset")?;
     call.reply.count(new);
     Ok(())
 }
 
-fn hmset(call: &mut Call<'_>) -> Answer {
+fn hmset(call: &mut Call<'_>) -> CommandResult {
     set_pairs(call, "hmset")?;
     call.reply.ok();
     Ok(())
 }
 
-/// Sets fields and tells how many are new.
+/// Sets the field-value pairs in the arguments and returns the number of new fields.
 fn set_pairs(call: &mut Call<'_>, command: &str) -> Result<usize, CommandError> {
     let args = call.args;
     if args.len().is_multiple_of(2) {
@@ -123,7 +126,7 @@ fn set_pairs(call: &mut Call<'_>, command: &str) -> Result<usize, CommandError> 
     Ok(new)
 }
 
-fn hsetnx(call: &mut Call<'_>) -> Answer {
+fn hsetnx(call: &mut Call<'_>) -> CommandResult {
     let (field, value) = (call.args.get(1), call.args.get(2));
     let new = call.tables.edit_hash(call.key(), |hash| {
         hash.as_ref().get(field).is_none() && hash.set(field, value)
@@ -132,9 +135,9 @@ fn hsetnx(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn hmget(call: &mut Call<'_>) -> Answer {
+fn hmget(call: &mut Call<'_>) -> CommandResult {
     let hash = call.tables.hash(call.key())?;
-    call.reply.repeats();
+    call.reply.limit_repetition();
     call.reply.array(call.args.len() - 1);
     for field in call.args.iter().skip(1) {
         call.reply.bulk_or_nil(hash.get(field).as_deref());
@@ -142,7 +145,7 @@ fn hmget(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn hgetall(call: &mut Call<'_>) -> Answer {
+fn hgetall(call: &mut Call<'_>) -> CommandResult {
     let hash = call.tables.hash(call.key())?;
     call.reply.map(hash.len());
     hash.for_each(|name, value| {
@@ -152,39 +155,39 @@ fn hgetall(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn hkeys(call: &mut Call<'_>) -> Answer {
+fn hkeys(call: &mut Call<'_>) -> CommandResult {
     let hash = call.tables.hash(call.key())?;
     call.reply.array(hash.len());
     hash.for_each(|name, _| call.reply.bulk(&name));
     Ok(())
 }
 
-fn hvals(call: &mut Call<'_>) -> Answer {
+fn hvals(call: &mut Call<'_>) -> CommandResult {
     let hash = call.tables.hash(call.key())?;
     call.reply.array(hash.len());
     hash.for_each(|_, value| call.reply.bulk(&value));
     Ok(())
 }
 
-fn hlen(call: &mut Call<'_>) -> Answer {
+fn hlen(call: &mut Call<'_>) -> CommandResult {
     let fields = call.tables.hash(call.key())?.len();
     call.reply.count(fields);
     Ok(())
 }
 
-fn hstrlen(call: &mut Call<'_>) -> Answer {
+fn hstrlen(call: &mut Call<'_>) -> CommandResult {
     let value = call.tables.hash(call.key())?.get(call.args.get(1));
     call.reply.count(value.map_or(0, |value| value.len()));
     Ok(())
 }
 
-fn hexists(call: &mut Call<'_>) -> Answer {
+fn hexists(call: &mut Call<'_>) -> CommandResult {
     let value = call.tables.hash(call.key())?.get(call.args.get(1));
     call.reply.int(value.is_some().into());
     Ok(())
 }
 
-fn hdel(call: &mut Call<'_>) -> Answer {
+fn hdel(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let removed = call.tables.edit_hash(call.key(), |hash| {
         args.iter().skip(1).filter(|field| hash.remove(field)).count()
@@ -193,24 +196,25 @@ fn hdel(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// Replaces a field's value, which keeps its expiry, by what `change` makes of it; tells that.
-fn alter<T>(
+/// Replaces a field's value with the string that `change` computes, preserving the field's expiry.
+/// Returns the result of `change`.
+fn update_field<T>(
     call: &mut Call<'_>,
     change: impl FnOnce(Option<&[u8]>) -> Result<(T, String), &'static str>,
 ) -> Result<(T, String), CommandError> {
     let field = call.args.get(1);
     let altered = call.tables.edit_hash(call.key(), |hash| {
-        let (value, expires) = hash.as_ref().look(field).unzip();
+        let (value, expires) = hash.as_ref().get_with_expiry(field).unzip();
         let altered = change(value.as_deref())?;
-        hash.set_until(field, altered.1.as_bytes(), expires.flatten());
+        hash.set_with_expiry(field, altered.1.as_bytes(), expires.flatten());
         Ok::<_, &'static str>(altered)
     })?;
     Ok(altered?)
 }
 
-fn hincrby(call: &mut Call<'_>) -> Answer {
+fn hincrby(call: &mut Call<'_>) -> CommandResult {
     let increment = parse_int(call.args.get(2)).ok_or(NOT_AN_INTEGER)?;
-    let (sum, _) = alter(call, |value| {
+    let (sum, _) = update_field(call, |value| {
         let before = value.map_or(Some(0), parse_int).ok_or("ERR hash value is not an integer")?;
         let sum = before.checked_add(increment);
         let sum = sum.ok_or("ERR increment or decrement would overflow")?;
@@ -220,13 +224,13 @@ fn hincrby(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn hincrbyfloat(call: &mut Call<'_>) -> Answer {
+fn hincrbyfloat(call: &mut Call<'_>) -> CommandResult {
     let increment = match Float::parse(call.args.get(2)) {
         Some(increment) => increment,
         None if is_infinite(call.args.get(2)) => return Err("ERR value is NaN or Infinity".into()),
         None => return Err("ERR value is not a valid float".into()),
     };
-    let ((), sum) = alter(call, |value| {
+    let ((), sum) = update_field(call, |value| {
         let value = value.unwrap_or(b"0");
         let before = Float::parse(value);
         if before.is_none() && !is_infinite(value) {
@@ -239,11 +243,11 @@ fn hincrbyfloat(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// Fields named at once by `HRANDFIELD` with a negative count.
-const NAMED_MAX: u64 = 1 << 20;
+/// The maximum number of fields that `HRANDFIELD` returns for a negative count.
+const RANDOM_FIELDS_MAX: u64 = 1 << 20;
 
-/// The count and the option of `HRANDFIELD`.
-fn how_many(args: Args<'_>) -> Result<Option<(i64, bool)>, CommandError> {
+/// Parses the count and the `WITHVALUES` flag of `HRANDFIELD`. Returns `None` if no count is given.
+fn parse_random_count(args: Args<'_>) -> Result<Option<(i64, bool)>, CommandError> {
     if args.len() == 1 {
         return Ok(None);
     }
@@ -257,19 +261,19 @@ fn how_many(args: Args<'_>) -> Result<Option<(i64, bool)>, CommandError> {
     if args.len() > 3 || with_values && !args.get(2).eq_ignore_ascii_case(b"withvalues") {
         return Err(SYNTAX.into());
     }
-    // Redis counts fields and values then.
+    // With values, Redis doubles the count, which must not overflow.
     if with_values && !(-i64::MAX / 2..=i64::MAX / 2).contains(&count) {
         return Err("ERR value is out of range".into());
     }
     Ok(Some((count, with_values)))
 }
 
-fn hrandfield(call: &mut Call<'_>) -> Answer {
+fn hrandfield(call: &mut Call<'_>) -> CommandResult {
     let (key, hasher) = (call.key(), call.tables.hasher());
-    let wanted = how_many(call.args)?;
-    let dice = call.tables.throw();
+    let wanted = parse_random_count(call.args)?;
+    let seed = call.tables.random();
     let hash = call.tables.hash(key)?;
-    let throw = |nth: u64| hasher.hash(&(dice ^ nth).to_le_bytes());
+    let throw = |nth: u64| hasher.hash(&(seed ^ nth).to_le_bytes());
     let Some((count, with_values)) = wanted else {
         let picked = hash.pick(hasher, throw(0)).map(|(name, _)| name);
         call.reply.bulk_or_nil(picked.as_deref());
@@ -281,16 +285,16 @@ fn hrandfield(call: &mut Call<'_>) -> Answer {
         return Ok(());
     }
     if count < 0 {
-        if wanted > NAMED_MAX {
+        if wanted > RANDOM_FIELDS_MAX {
             return Err("ERR value is out of range".into());
         }
-        call.reply.repeats();
+        call.reply.limit_repetition();
     }
-    let answered = if count < 0 { wanted } else { wanted.min(fields) };
-    // Pairs are arrays of their own in RESP3 only.
+    let reply_count = if count < 0 { wanted } else { wanted.min(fields) };
+    // Only RESP3 nests each pair in its own array.
     let nested = with_values && call.reply.resp3();
     let flat = if with_values && !nested { 2 } else { 1 };
-    call.reply.array(answered as usize * flat);
+    call.reply.array(reply_count as usize * flat);
     let reply = &mut call.reply;
     let mut answer = |name: &[u8], value: &[u8]| {
         if nested {
@@ -300,7 +304,7 @@ fn hrandfield(call: &mut Call<'_>) -> Answer {
         if with_values {
             reply.bulk(value);
         }
-        !reply.is_cut()
+        !reply.is_truncated()
     };
     if count < 0 {
         for nth in 0..wanted {
@@ -311,8 +315,9 @@ fn hrandfield(call: &mut Call<'_>) -> Answer {
             }
         }
     } else if wanted > fields / 4 {
-        // Many of them: each is named with the chance that is left to it.
-        let (mut left, mut wanted) = (fields, answered);
+        // For a large sample, scan once and pick each field with probability `wanted / left`
+        // (selection sampling).
+        let (mut left, mut wanted) = (fields, reply_count);
         hash.for_each(|name, value| {
             if throw(left) % left < wanted {
                 answer(&name, &value);
@@ -322,7 +327,7 @@ fn hrandfield(call: &mut Call<'_>) -> Answer {
         });
     } else {
         let (mut named, mut nth) = (BTreeSet::new(), 0);
-        while (named.len() as u64) < answered {
+        while (named.len() as u64) < reply_count {
             if let Some((name, value)) = hash.pick(hasher, throw(nth))
                 && named.insert(name.to_vec())
             {
@@ -334,30 +339,30 @@ fn hrandfield(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn hscan(call: &mut Call<'_>) -> Answer {
+fn hscan(call: &mut Call<'_>) -> CommandResult {
     let hash = call.tables.hash(call.key());
     let Some(scan) = ElementScan::read(call.args, || Ok(hash?.is_empty()))? else {
-        answer_elements(&mut call.reply, 0, 0, &[]);
+        write_scan_reply(&mut call.reply, 0, 0, &[]);
         return Ok(());
     };
     let (mut found, mut replies) = (0, Vec::new());
     let mut reply = Reply::new(&mut replies, false);
     let next = hash?.scan(scan.cursor, scan.count, &mut |name, value| {
-        if scan.wants(&name) {
+        if scan.matches(&name) {
             reply.bulk(&name);
             reply.bulk(&value);
             found += 2;
         }
     });
-    answer_elements(&mut call.reply, next, found, &replies);
+    write_scan_reply(&mut call.reply, next, found, &replies);
     Ok(())
 }
 
-/// The latest expiry of a field: Redis keeps 46 bits.
+/// The latest expiry time of a field, in milliseconds. Redis stores 46 bits.
 const EXPIRY_MAX: i64 = quorate_store::fields::EXPIRY_MAX.0 as i64;
 const NOT_POSITIVE: &str = "ERR Number of fields must be a positive integer";
 
-/// The moment that an expiry of fields names.
+/// Parses a field expiry in the given unit, and returns it as an absolute time.
 fn moment(number: &[u8], unit: Unit, now: Millis, command: &str) -> Result<Millis, CommandError> {
     let number = parse_int(number).ok_or(NOT_AN_INTEGER)?;
     if number < 0 {
@@ -375,7 +380,7 @@ fn moment(number: &[u8], unit: Unit, now: Millis, command: &str) -> Result<Milli
     }
 }
 
-/// The fields that are named behind `FIELDS` and their number, from the argument at `at` on.
+/// Parses `FIELDS numfields field ...` starting at argument index `at`, and returns the fields.
 fn named_fields<'a>(
     args: Args<'a>,
     at: usize,
@@ -391,16 +396,16 @@ fn named_fields<'a>(
     Ok((at + 2..args.len()).map(move |at| args.get(at)))
 }
 
-/// On what condition the expiry of a field is set.
+/// The condition under which a field's expiry is set.
 #[derive(Clone, Copy)]
 enum ExpiryCondition {
-    /// It has none.
+    /// `NX`: the field has no expiry.
     Absent,
-    /// It has one.
+    /// `XX`: the field has an expiry.
     Present,
-    /// The one it has is earlier; none at all is later than any.
+    /// `GT`: the new expiry is later than the current one. No expiry counts as infinitely late.
     Later,
-    /// The one it has is later, or it has none.
+    /// `LT`: the new expiry is earlier than the current one, or the field has no expiry.
     Earlier,
 }
 
@@ -426,25 +431,26 @@ impl ExpiryCondition {
     }
 }
 
-fn hexpire(call: &mut Call<'_>) -> Answer {
+fn hexpire(call: &mut Call<'_>) -> CommandResult {
     set_expiry(call, "hexpire", Unit::Seconds)
 }
 
-fn hpexpire(call: &mut Call<'_>) -> Answer {
+fn hpexpire(call: &mut Call<'_>) -> CommandResult {
     set_expiry(call, "hpexpire", Unit::Milliseconds)
 }
 
-fn hexpireat(call: &mut Call<'_>) -> Answer {
+fn hexpireat(call: &mut Call<'_>) -> CommandResult {
     set_expiry(call, "hexpireat", Unit::UnixSeconds)
 }
 
-fn hpexpireat(call: &mut Call<'_>) -> Answer {
+fn hpexpireat(call: &mut Call<'_>) -> CommandResult {
     set_expiry(call, "hpexpireat", Unit::UnixMilliseconds)
 }
 
-/// Answers for each field: -2 there is none, 0 the condition is not met, 1 it expires then, 2 it was
-/// removed since that moment is past.
-fn set_expiry(call: &mut Call<'_>, command: &str, unit: Unit) -> Answer {
+/// Implements the `HEXPIRE` family. The reply for each field is -2 if it does not exist, 0 if the
+/// condition is not met, 1 if the expiry was set, or 2 if the field was deleted because the time
+/// has passed.
+fn set_expiry(call: &mut Call<'_>, command: &str, unit: Unit) -> CommandResult {
     let (key, now) = (call.key(), call.now);
     call.tables.hash(key)?;
     let moment = moment(call.args.get(1), unit, now, command)?;
@@ -455,7 +461,7 @@ fn set_expiry(call: &mut Call<'_>, command: &str, unit: Unit) -> Answer {
     let reply = &mut call.reply;
     call.tables.edit_hash(key, |hash| {
         for field in fields {
-            let Some((_, before)) = hash.as_ref().look(field) else {
+            let Some((_, before)) = hash.as_ref().get_with_expiry(field) else {
                 reply.int(-2);
                 continue;
             };
@@ -469,7 +475,7 @@ fn set_expiry(call: &mut Call<'_>, command: &str, unit: Unit) -> Answer {
     Ok(())
 }
 
-/// Has a field expire. False: the moment is past, so it is removed.
+/// Sets a field's expiry. If the time has already passed, deletes the field and returns `false`.
 fn expire_field(hash: &mut HashMut<'_>, field: &[u8], moment: Millis, now: Millis) -> bool {
     if moment <= now {
         hash.remove(field);
@@ -479,48 +485,51 @@ fn expire_field(hash: &mut HashMut<'_>, field: &[u8], moment: Millis, now: Milli
     true
 }
 
-fn httl(call: &mut Call<'_>) -> Answer {
-    tell_expiry(call, Unit::Seconds)
+fn httl(call: &mut Call<'_>) -> CommandResult {
+    reply_expiry(call, Unit::Seconds)
 }
 
-fn hpttl(call: &mut Call<'_>) -> Answer {
-    tell_expiry(call, Unit::Milliseconds)
+fn hpttl(call: &mut Call<'_>) -> CommandResult {
+    reply_expiry(call, Unit::Milliseconds)
 }
 
-fn hexpiretime(call: &mut Call<'_>) -> Answer {
-    tell_expiry(call, Unit::UnixSeconds)
+fn hexpiretime(call: &mut Call<'_>) -> CommandResult {
+    reply_expiry(call, Unit::UnixSeconds)
 }
 
-fn hpexpiretime(call: &mut Call<'_>) -> Answer {
-    tell_expiry(call, Unit::UnixMilliseconds)
+fn hpexpiretime(call: &mut Call<'_>) -> CommandResult {
+    reply_expiry(call, Unit::UnixMilliseconds)
 }
 
-/// Answers for each field: -2 there is none, -1 it does not expire, or when it does.
-fn tell_expiry(call: &mut Call<'_>, unit: Unit) -> Answer {
+/// Implements the `HTTL` family. The reply for each field is -2 if it does not exist, -1 if it has
+/// no expiry, and otherwise the expiry in `unit`.
+fn reply_expiry(call: &mut Call<'_>, unit: Unit) -> CommandResult {
     let (args, now) = (call.args, call.now);
     let hash = call.tables.hash(call.key())?;
     let fields = named_fields(args, 1, NOT_POSITIVE)?;
     call.reply.array(fields.clone().count());
     for field in fields {
-        let told = match hash.look(field) {
+        let expiry = match hash.get_with_expiry(field) {
             None => -2,
             Some((_, None)) => -1,
             Some((_, Some(Millis(at)))) => {
                 let at = if unit.is_absolute() { at } else { at.saturating_sub(now.0) };
                 match unit {
-                    // Seconds are rounded up here, and not as those of keys are.
+                    // Field expiries round up to whole seconds, whereas key expiries round to the
+                    // nearest.
                     Unit::Seconds | Unit::UnixSeconds => at.div_ceil(1000) as i64,
                     Unit::Milliseconds | Unit::UnixMilliseconds => at as i64,
                 }
             }
         };
-        call.reply.int(told);
+        call.reply.int(expiry);
     }
     Ok(())
 }
 
-/// Answers for each field: -2 there is none, -1 it does not expire, 1 it did.
-fn hpersist(call: &mut Call<'_>) -> Answer {
+/// Implements `HPERSIST`. The reply for each field is -2 if it does not exist, -1 if it has no
+/// expiry, or 1 if its expiry was removed.
+fn hpersist(call: &mut Call<'_>) -> CommandResult {
     let key = call.key();
     call.tables.hash(key)?;
     let fields = named_fields(call.args, 1, NOT_POSITIVE)?;
@@ -528,7 +537,7 @@ fn hpersist(call: &mut Call<'_>) -> Answer {
     let reply = &mut call.reply;
     call.tables.edit_hash(key, |hash| {
         for field in fields {
-            let expires = hash.as_ref().look(field).map(|(_, expires)| expires);
+            let expires = hash.as_ref().get_with_expiry(field).map(|(_, expires)| expires);
             if let Some(Some(_)) = expires {
                 hash.set_expiry(field, None);
             }
@@ -538,12 +547,12 @@ fn hpersist(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// Answers the values of fields and then does something to each that is there.
+/// Replies with the values of `fields`, and calls `then` on each existing field after reading it.
 fn read_and<'a>(
     call: &mut Call<'a>,
     fields: impl Iterator<Item = &'a [u8]> + Clone,
     mut then: impl FnMut(&mut HashMut<'_>, &[u8]),
-) -> Answer {
+) -> CommandResult {
     let key = call.key();
     call.reply.array(fields.clone().count());
     let reply = &mut call.reply;
@@ -559,7 +568,7 @@ fn read_and<'a>(
     Ok(())
 }
 
-fn hgetdel(call: &mut Call<'_>) -> Answer {
+fn hgetdel(call: &mut Call<'_>) -> CommandResult {
     call.tables.hash(call.key())?;
     let fields = named_fields(call.args, 1, NOT_POSITIVE)?;
     read_and(call, fields, |hash, field| {
@@ -567,13 +576,13 @@ fn hgetdel(call: &mut Call<'_>) -> Answer {
     })
 }
 
-fn hgetex(call: &mut Call<'_>) -> Answer {
+fn hgetex(call: &mut Call<'_>) -> CommandResult {
     let (args, now) = (call.args, call.now);
     call.tables.hash(call.key())?;
     if args.get(1).eq_ignore_ascii_case(b"persist") {
         let fields = named_fields(args, 2, NOT_POSITIVE)?;
         return read_and(call, fields, |hash, field| {
-            if hash.as_ref().look(field).is_some_and(|(_, expires)| expires.is_some()) {
+            if hash.as_ref().get_with_expiry(field).is_some_and(|(_, expires)| expires.is_some()) {
                 hash.set_expiry(field, None);
             }
         });
@@ -589,14 +598,14 @@ fn hgetex(call: &mut Call<'_>) -> Answer {
     })
 }
 
-/// What `HSETEX` is told before the fields.
+/// The options that precede the fields of `HSETEX`.
 #[derive(Default)]
 struct SetFieldsOptions {
-    /// Fields are set if all of them are there, or if none is.
+    /// `Some(true)` if all fields must exist (`FXX`), and `Some(false)` if none may exist (`FNX`).
     if_present: Option<bool>,
     expires: Option<Millis>,
     keep_ttl: bool,
-    /// Where the first field is.
+    /// The argument index of the first field.
     first: usize,
 }
 
@@ -650,7 +659,7 @@ fn set_fields_options(args: Args<'_>, now: Millis) -> Result<SetFieldsOptions, C
     Err(wrong_arity_text(COMMAND).into())
 }
 
-fn hsetex(call: &mut Call<'_>) -> Answer {
+fn hsetex(call: &mut Call<'_>) -> CommandResult {
     let (args, now) = (call.args, call.now);
     let options = set_fields_options(args, now)?;
     let pairs = (options.first..args.len()).step_by(2);
@@ -663,16 +672,18 @@ fn hsetex(call: &mut Call<'_>) -> Answer {
         for at in pairs {
             let (field, value) = (args.get(at), args.get(at + 1));
             match options.expires {
-                // As if it were set, and expired at once.
+                // The expiry has passed, so behave as if the field were set and expired
+                // immediately.
                 Some(expires) if expires <= now => {
                     hash.remove(field);
                 }
                 None if options.keep_ttl => {
-                    let expires = hash.as_ref().look(field).and_then(|(_, expires)| expires);
-                    hash.set_until(field, value, expires);
+                    let expires =
+                        hash.as_ref().get_with_expiry(field).and_then(|(_, expires)| expires);
+                    hash.set_with_expiry(field, value, expires);
                 }
                 expires => {
-                    hash.set_until(field, value, expires);
+                    hash.set_with_expiry(field, value, expires);
                 }
             }
         }

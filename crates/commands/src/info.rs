@@ -1,20 +1,20 @@
-//! `INFO`: a node's figures under Redis's section and field names.
+//! The `INFO` command, which reports a node's statistics under Redis's section and field names.
 
 use super::argv::Argv;
-use super::facts::{Calls, Facts, REDIS_VERSION, runs};
+use super::stats::{CommandStats, NodeStats, REDIS_VERSION, runs};
 use std::fmt::{Display, Write as _};
 
-/// The report of the sections asked for: all of them when none is named.
-pub(super) fn report(facts: &Facts, asked: Argv<'_>) -> String {
-    let asked_for = |section: &str| {
+/// Formats the requested sections. If none is named, formats all sections except `Commandstats`.
+pub(super) fn report(facts: &NodeStats, requested: Argv<'_>) -> String {
+    let is_requested = |section: &str| {
         let names = |word: &[u8]| {
             let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
             let always = section != "Commandstats" && is("default");
             is(section) || always || is("all") || is("everything")
         };
-        asked.is_empty() && section != "Commandstats" || asked.from(0).any(names)
+        requested.is_empty() && section != "Commandstats" || requested.from(0).any(names)
     };
-    type Lines = fn(&Facts, &mut InfoSection);
+    type Lines = fn(&NodeStats, &mut InfoSection);
     let sections: [(&str, Lines); 13] = [
         ("Server", server),
         ("Clients", clients),
@@ -26,13 +26,13 @@ pub(super) fn report(facts: &Facts, asked: Argv<'_>) -> String {
         ("Commandstats", commandstats),
         ("Errorstats", errorstats),
         ("Transactions", transactions),
-        ("Eventual", copies),
+        ("Eventual", eventual),
         ("Cluster", cluster),
         ("Keyspace", keyspace),
     ];
     let mut report = String::new();
     for (name, write) in sections {
-        if !asked_for(name) {
+        if !is_requested(name) {
             continue;
         }
         let mut section = InfoSection::default();
@@ -45,7 +45,7 @@ pub(super) fn report(facts: &Facts, asked: Argv<'_>) -> String {
     report
 }
 
-/// A section's lines.
+/// The text of one `INFO` section.
 #[derive(Default)]
 struct InfoSection {
     lines: String,
@@ -53,25 +53,25 @@ struct InfoSection {
 
 impl InfoSection {
     fn field(&mut self, name: &str, value: impl Display) {
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(self.lines, "{name}:{value}\r\n");
     }
 
-    /// A field that is left out when it is not measured.
+    /// Appends a field, or omits it if the value is not measured.
     fn measured(&mut self, name: &str, value: Option<impl Display>) {
         if let Some(value) = value {
             self.field(name, value);
         }
     }
 
-    /// Bytes, once as a number and once for people.
+    /// Appends a byte count twice: as a plain number, and in human-readable form as `{name}_human`.
     fn bytes(&mut self, name: &str, bytes: u64) {
         self.field(name, bytes);
         self.field(&format!("{name}_human"), human(bytes));
     }
 }
 
-/// A number of bytes as Redis shows it to people.
+/// Formats a byte count in Redis's human-readable form, such as `1.50K`.
 fn human(bytes: u64) -> String {
     let units = [("B", 0), ("K", 10), ("M", 20), ("G", 30), ("T", 40)];
     let within = |(_, shift): &&(&str, u32)| *shift == 0 || bytes >> shift > 0;
@@ -83,7 +83,7 @@ fn human(bytes: u64) -> String {
     }
 }
 
-fn server(facts: &Facts, section: &mut InfoSection) {
+fn server(facts: &NodeStats, section: &mut InfoSection) {
     let uptime = facts.now.0.saturating_sub(facts.started_at.0) / 1000;
     section.field("redis_version", REDIS_VERSION);
     section.field("redis_mode", "standalone");
@@ -101,7 +101,7 @@ fn server(facts: &Facts, section: &mut InfoSection) {
     section.field("config_file", &facts.config_file);
 }
 
-fn clients(facts: &Facts, section: &mut InfoSection) {
+fn clients(facts: &NodeStats, section: &mut InfoSection) {
     section.field("connected_clients", facts.clients_connected);
     section.field("maxclients", facts.settings.number("maxclients"));
     section.field("blocked_clients", facts.clients_blocked);
@@ -109,7 +109,7 @@ fn clients(facts: &Facts, section: &mut InfoSection) {
     section.field("total_watched_keys", facts.keys_watched);
 }
 
-fn memory(facts: &Facts, section: &mut InfoSection) {
+fn memory(facts: &NodeStats, section: &mut InfoSection) {
     section.bytes("used_memory", facts.memory_tables);
     section.bytes("used_memory_peak", facts.memory_peak);
     section.bytes("maxmemory", facts.settings.size("maxmemory") as u64);
@@ -120,7 +120,7 @@ fn memory(facts: &Facts, section: &mut InfoSection) {
     }
 }
 
-fn stats(facts: &Facts, section: &mut InfoSection) {
+fn stats(facts: &NodeStats, section: &mut InfoSection) {
     section.field("total_connections_received", facts.connections_total);
     section.field("total_commands_processed", facts.commands_total);
     section.field("instantaneous_ops_per_sec", facts.commands_per_second);
@@ -131,7 +131,7 @@ fn stats(facts: &Facts, section: &mut InfoSection) {
     section.measured("total_net_output_bytes", facts.output_bytes);
     section.field("rejected_connections", facts.connections_rejected);
     section.measured("expired_keys", facts.expired_total);
-    // What is full refuses to grow; nothing is thrown away.
+    // Keys are never evicted. A node at its memory limit rejects writes that need more memory.
     section.field("evicted_keys", 0);
     section.measured("keyspace_hits", facts.hits_total);
     section.measured("keyspace_misses", facts.misses_total);
@@ -145,15 +145,16 @@ fn stats(facts: &Facts, section: &mut InfoSection) {
     section.measured("total_error_replies", facts.errors_total);
 }
 
-/// What is on disk. `aof_enabled` says that acknowledged writes of table 0 are.
-fn persistence(facts: &Facts, section: &mut InfoSection) {
+/// Writes the Persistence section. `aof_enabled` reports whether writes to table 0 are logged to
+/// disk.
+fn persistence(facts: &NodeStats, section: &mut InfoSection) {
     let durability = facts.classes.first().map_or("none", |class| class.durability);
     section.field("loading", 0);
     section.field("async_loading", 0);
     section.field("rdb_bgsave_in_progress", 0);
     section.field("aof_enabled", u8::from(durability != "none"));
     section.field("aof_rewrite_in_progress", 0);
-    // A node whose disk refuses stops.
+    // A node exits if a disk write fails, so a running node always reports `ok`.
     section.field("aof_last_write_status", "ok");
     section.field("quorate_durability", durability);
     if let Some(log) = &facts.log {
@@ -166,8 +167,8 @@ fn persistence(facts: &Facts, section: &mut InfoSection) {
     }
 }
 
-fn replication(facts: &Facts, section: &mut InfoSection) {
-    // To clients the cluster is one server that takes writes.
+fn replication(facts: &NodeStats, section: &mut InfoSection) {
+    // To clients, the cluster appears as a single writable server.
     section.field("role", "master");
     section.field("connected_slaves", 0);
     let Some(class) = facts.classes.first() else { return };
@@ -183,15 +184,15 @@ fn replication(facts: &Facts, section: &mut InfoSection) {
     }
 }
 
-fn cpu(facts: &Facts, section: &mut InfoSection) {
+fn cpu(facts: &NodeStats, section: &mut InfoSection) {
     if let Some((kernel, own)) = facts.cpu_seconds {
         section.field("used_cpu_sys", format_args!("{kernel:.6}"));
         section.field("used_cpu_user", format_args!("{own:.6}"));
     }
 }
 
-fn commandstats(facts: &Facts, section: &mut InfoSection) {
-    for (name, Calls { calls, nanos, rejected, failed }) in &facts.calls {
+fn commandstats(facts: &NodeStats, section: &mut InfoSection) {
+    for (name, CommandStats { calls, nanos, rejected, failed }) in &facts.calls {
         let each = *nanos as f64 / 1000.0 / (*calls).max(1) as f64;
         let usec = nanos / 1000;
         let figures = format_args!(
@@ -202,13 +203,13 @@ fn commandstats(facts: &Facts, section: &mut InfoSection) {
     }
 }
 
-fn errorstats(facts: &Facts, section: &mut InfoSection) {
+fn errorstats(facts: &NodeStats, section: &mut InfoSection) {
     for (kind, count) in &facts.errors {
         section.field(&format!("errorstat_{kind}"), format_args!("count={count}"));
     }
 }
 
-fn transactions(facts: &Facts, section: &mut InfoSection) {
+fn transactions(facts: &NodeStats, section: &mut InfoSection) {
     let (committed, aborted, wounded) = facts.transactions;
     section.field("quorate_transactions_committed", committed);
     section.field("quorate_transaction_attempts_aborted", aborted);
@@ -216,19 +217,19 @@ fn transactions(facts: &Facts, section: &mut InfoSection) {
     section.field("quorate_requests_waiting_for_locks", facts.lock_waiting);
 }
 
-fn copies(facts: &Facts, section: &mut InfoSection) {
-    let (conflicts, repairs, owed, behind) = facts.copies;
+fn eventual(facts: &NodeStats, section: &mut InfoSection) {
+    let (conflicts, repairs, owed, behind) = facts.eventual;
     section.field("quorate_eventual_conflicts", conflicts);
     section.field("quorate_eventual_repairs", repairs);
     section.field("quorate_eventual_keys_owed", owed);
     section.field("quorate_eventual_behind_ms", behind);
 }
 
-fn cluster(_: &Facts, section: &mut InfoSection) {
+fn cluster(_: &NodeStats, section: &mut InfoSection) {
     section.field("cluster_enabled", 0);
 }
 
-fn keyspace(facts: &Facts, section: &mut InfoSection) {
+fn keyspace(facts: &NodeStats, section: &mut InfoSection) {
     for table in facts.tables.iter().filter(|table| table.keys > 0) {
         let figures = format_args!("keys={},expires={}", table.keys, table.volatile);
         section.field(&format!("db{}", table.index), figures);
@@ -239,47 +240,49 @@ fn keyspace(facts: &Facts, section: &mut InfoSection) {
 mod tests {
     use super::*;
     use crate::argv::ArgvBuf;
-    use crate::facts::TableFacts;
+    use crate::stats::TableStats;
     use quorate_base::ids::Millis;
 
-    fn ask(sections: &[&str]) -> String {
-        let facts = Facts {
+    fn report_for(sections: &[&str]) -> String {
+        let facts = NodeStats {
             now: Millis(90_061_500),
             commands_total: 12,
             hits_total: Some(7),
             tables: vec![
-                TableFacts { index: 0, keys: 3, volatile: 1 },
-                TableFacts { index: 1, keys: 0, volatile: 0 },
+                TableStats { index: 0, keys: 3, volatile: 1 },
+                TableStats { index: 1, keys: 0, volatile: 0 },
             ],
-            ..Facts::default()
+            ..NodeStats::default()
         };
         report(&facts, sections.iter().collect::<ArgvBuf>().argv())
     }
 
     #[test]
     fn sections_come_in_order_and_by_name() {
-        let all = ask(&[]);
+        let all = report_for(&[]);
         assert!(all.starts_with("# Server\r\nredis_version:7.0.15\r\nredis_mode:standalone\r\n"));
         assert!(all.contains("\r\nuptime_in_seconds:90061\r\nuptime_in_days:1\r\n"));
         assert!(all.ends_with(
             "\r\n\r\n# Cluster\r\ncluster_enabled:0\r\n\r\n# Keyspace\r\ndb0:keys=3,expires=1\r\n"
         ));
-        assert!(!all.contains("Commandstats") && ask(&["all"]).contains("# Commandstats\r\n"));
-        let two = ask(&["KEYSPACE", "replication"]);
+        assert!(
+            !all.contains("Commandstats") && report_for(&["all"]).contains("# Commandstats\r\n")
+        );
+        let two = report_for(&["KEYSPACE", "replication"]);
         let expected = "# Replication\r\nrole:master\r\nconnected_slaves:0\r\n\r\n# Keyspace\r\ndb0:keys=3,expires=1\r\n";
         assert_eq!(two, expected);
-        assert_eq!(ask(&["nonsense"]), "");
+        assert_eq!(report_for(&["nonsense"]), "");
     }
 
     #[test]
-    fn what_nobody_measures_is_not_reported() {
-        let stats = ask(&["stats"]);
+    fn unmeasured_fields_are_omitted() {
+        let stats = report_for(&["stats"]);
         assert!(stats.contains("keyspace_hits:7\r\n"));
         assert!(!stats.contains("keyspace_misses"));
     }
 
     #[test]
-    fn bytes_for_people() {
+    fn bytes_are_formatted_for_humans() {
         let shown = [0, 1023, 1024, 1536, 5 << 20, 3 << 30].map(human);
         assert_eq!(shown, ["0B", "1023B", "1.00K", "1.50K", "5.00M", "3.00G"]);
     }

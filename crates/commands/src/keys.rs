@@ -1,4 +1,4 @@
-//! Commands on keys, whatever they hold.
+//! Generic key commands, which apply to values of any type.
 
 use super::spec::{CommandGroup, Doc, FAST, KEY, KEYS, Merge, READONLY, Spec, Split, WRITE, data};
 use super::{Call, NOT_AN_INTEGER};
@@ -14,7 +14,8 @@ const fn doc(
     Doc { group: CommandGroup::Generic, since, complexity, summary, syntax }
 }
 
-/// The code of `EXISTS`, by which a transaction counts its own keys.
+/// The opcode of `EXISTS`. A transaction also uses it to adjust a table's key count for the keys
+/// that the transaction has written.
 pub(super) const EXISTS: u16 = 41;
 
 #[rustfmt::skip]
@@ -92,8 +93,8 @@ fn persist(call: &mut Call<'_>) {
     call.reply.int(i64::from(volatile));
 }
 
-/// What a command tells of a key's expiry.
-enum Tell {
+/// The format in which a command reports a key's expiry.
+enum TtlFormat {
     Seconds,
     Milliseconds,
     UnixSeconds,
@@ -101,37 +102,37 @@ enum Tell {
 }
 
 fn ttl(call: &mut Call<'_>) {
-    tell_expiry(call, Tell::Seconds);
+    reply_expiry(call, TtlFormat::Seconds);
 }
 
 fn pttl(call: &mut Call<'_>) {
-    tell_expiry(call, Tell::Milliseconds);
+    reply_expiry(call, TtlFormat::Milliseconds);
 }
 
 fn expiretime(call: &mut Call<'_>) {
-    tell_expiry(call, Tell::UnixSeconds);
+    reply_expiry(call, TtlFormat::UnixSeconds);
 }
 
 fn pexpiretime(call: &mut Call<'_>) {
-    tell_expiry(call, Tell::UnixMilliseconds);
+    reply_expiry(call, TtlFormat::UnixMilliseconds);
 }
 
-fn tell_expiry(call: &mut Call<'_>, tell: Tell) {
+fn reply_expiry(call: &mut Call<'_>, ttl_format: TtlFormat) {
     let now = call.now;
     let expires = call.peek().map(|item| item.expires());
-    // Seconds are rounded, not cut: a key that was just given 10 seconds has 10 left.
+    // Round to the nearest second, so that a key that was just given 10 seconds reports 10.
     let seconds = |ms: u64| ms.saturating_add(500) / 1000;
-    let told = match expires {
+    let expiry = match expires {
         None => return call.reply.int(-2),
         Some(None) => return call.reply.int(-1),
-        Some(Some(Millis(at))) => match tell {
-            Tell::Seconds => seconds(at.saturating_sub(now.0)),
-            Tell::Milliseconds => at.saturating_sub(now.0),
-            Tell::UnixSeconds => seconds(at),
-            Tell::UnixMilliseconds => at,
+        Some(Some(Millis(at))) => match ttl_format {
+            TtlFormat::Seconds => seconds(at.saturating_sub(now.0)),
+            TtlFormat::Milliseconds => at.saturating_sub(now.0),
+            TtlFormat::UnixSeconds => seconds(at),
+            TtlFormat::UnixMilliseconds => at,
         },
     };
-    call.reply.int(told as i64);
+    call.reply.int(expiry as i64);
 }
 
 fn expire(call: &mut Call<'_>) {
@@ -150,21 +151,21 @@ fn pexpireat(call: &mut Call<'_>) {
     set_expiry(call, "pexpireat", 1, false);
 }
 
-/// On what condition an expiry is set.
+/// The conditions under which a key's expiry is set.
 #[derive(Default)]
-struct Conditions {
-    /// The key has none.
+struct ExpireConditions {
+    /// `NX`: the key has no expiry.
     absent: bool,
-    /// The key has one.
+    /// `XX`: the key has an expiry.
     present: bool,
-    /// It is later than the one before; none at all is later than any.
+    /// `GT`: the new expiry is later than the current one. No expiry counts as infinitely late.
     later: bool,
-    /// It is earlier.
+    /// `LT`: the new expiry is earlier than the current one, or the key has no expiry.
     earlier: bool,
 }
 
-fn conditions(call: &mut Call<'_>) -> Option<Conditions> {
-    let mut conditions = Conditions::default();
+fn conditions(call: &mut Call<'_>) -> Option<ExpireConditions> {
+    let mut conditions = ExpireConditions::default();
     for word in call.args.iter().skip(2) {
         let condition = match () {
             () if word.eq_ignore_ascii_case(b"nx") => &mut conditions.absent,
@@ -172,7 +173,7 @@ fn conditions(call: &mut Call<'_>) -> Option<Conditions> {
             () if word.eq_ignore_ascii_case(b"gt") => &mut conditions.later,
             () if word.eq_ignore_ascii_case(b"lt") => &mut conditions.earlier,
             () => {
-                // Redis formats it as C does: a NUL ends the text.
+                // Redis formats the option as a C string, which ends at the first NUL.
                 let word = word.split(|byte| *byte == 0).next().unwrap_or_default();
                 call.reply.error_bytes(&[b"ERR Unsupported option ", word].concat());
                 return None;
@@ -180,7 +181,7 @@ fn conditions(call: &mut Call<'_>) -> Option<Conditions> {
         };
         *condition = true;
     }
-    let Conditions { absent, present, later, earlier } = conditions;
+    let ExpireConditions { absent, present, later, earlier } = conditions;
     if absent && (present || later || earlier) {
         let text = "ERR NX and XX, GT or LT options at the same time are not compatible";
         call.reply.error(text);
@@ -207,7 +208,7 @@ fn set_expiry(call: &mut Call<'_>, command: &str, unit: i64, relative: bool) {
     let refused = match before {
         None => conditions.present || conditions.later,
         Some(Millis(before)) => {
-            // A moment before 1970 is earlier than any that a key holds.
+            // A time before 1970 is earlier than any stored expiry.
             let order = u64::try_from(moment).map_or(std::cmp::Ordering::Less, |m| m.cmp(&before));
             conditions.absent
                 || conditions.later && order.is_le()

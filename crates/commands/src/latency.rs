@@ -1,27 +1,28 @@
-//! What was slow: the slow log, the latency monitor, and the commands on them.
+//! The slow log and the latency monitor, with the `SLOWLOG` and `LATENCY` commands.
 //!
-//! What is measured is what a command took from its turn on: on keys of its own arbiter only its
-//! execution, as in Redis, and the wait for a lock if there was one; otherwise from being sent to
-//! other arbiters and nodes until all is answered. Commands that a client sends without waiting for
-//! their replies travel in one batch to each place, and it is the batch that is timed. A slow one is
-//! told under its first command, with the number of those that travelled with it. Each arbiter
-//! keeps its own log; their entries are numbered by the node.
+//! A command is timed from the moment it is dispatched. For keys on the session's own worker
+//! thread, this covers execution, as in Redis, plus any wait for a lock. For other keys, it runs
+//! from sending the request until all replies have arrived.
+//!
+//! Pipelined commands travel in one batch per destination, and the batch is timed as a whole. A
+//! slow batch is logged under its first command, with the number of other commands in it. Each
+//! worker thread has its own log, but entry IDs are unique per node.
 
 use super::argv::Argv;
-use super::client::{Client, Then};
-use super::facts::Facts;
-use super::node_query::{NodeQuery, Question, Show};
+use super::client::{Client, SessionAction};
+use super::node_query::{NodeQuery, NodeReplyFormat, WorkerRequest};
 use super::reply::Reply;
 use super::spec::{ADMIN, CommandGroup, Doc, LOADING, NO_KEYS, NOSCRIPT, Run, STALE, Spec};
+use super::stats::NodeStats;
 use quorate_base::ids::Millis;
 use quorate_store::number::parse_int;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Argv of a command that the slow log keeps, and bytes of each.
-const WORDS_MAX: usize = 32;
-const WORD_BYTES_MAX: usize = 128;
+/// The maximum number of arguments in a slow log entry, and of bytes per argument.
+const ARGS_MAX: usize = 32;
+const ARG_BYTES_MAX: usize = 128;
 
-/// Samples of an event that are kept.
+/// The maximum number of samples retained per event.
 const SAMPLES_MAX: usize = 160;
 
 const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
@@ -69,18 +70,18 @@ const SLOWLOG: &[Spec] = &[
 
 /// An entry of the slow log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Slow {
-    /// Counted by the node.
+pub struct SlowLogEntry {
+    /// The entry ID, from a node-wide counter.
     pub id: u64,
-    /// When it had been served.
+    /// The time at which the command finished.
     pub at: Millis,
-    /// How long it took.
+    /// The duration in microseconds.
     pub micros: u64,
-    /// The command, clipped.
+    /// The command and its arguments, truncated.
     pub argv: SlowArgs,
-    /// The client's end of its connection.
+    /// The client's remote address.
     pub address: String,
-    /// What the client called itself.
+    /// The name set with `CLIENT SETNAME`.
     pub name: String,
 }
 
@@ -95,8 +96,8 @@ impl SlowArgs {
     /// Copies the arguments. As in Redis, a note replaces the omitted bytes and arguments.
     pub fn new<'w>(argv: impl ExactSizeIterator<Item = &'w [u8]>) -> SlowArgs {
         let count = argv.len();
-        let kept = if count > WORDS_MAX { WORDS_MAX - 1 } else { count };
-        let mut args = SlowArgs(Vec::with_capacity(WORD_BYTES_MAX));
+        let kept = if count > ARGS_MAX { ARGS_MAX - 1 } else { count };
+        let mut args = SlowArgs(Vec::with_capacity(ARG_BYTES_MAX));
         argv.take(kept).for_each(|word| args.push(word));
         if count > kept {
             args.push(format!("... ({} more arguments)", count - kept).as_bytes());
@@ -107,7 +108,7 @@ impl SlowArgs {
     /// Appends an argument, truncated to 128 bytes and a note.
     #[inline]
     pub fn push(&mut self, word: &[u8]) {
-        let (start, kept) = (self.0.len(), word.len().min(WORD_BYTES_MAX));
+        let (start, kept) = (self.0.len(), word.len().min(ARG_BYTES_MAX));
         self.0.push(kept as u8);
         self.0.extend_from_slice(&word[..kept]);
         if word.len() > kept {
@@ -135,9 +136,9 @@ pub struct Spelling(Vec<u8>);
 impl Spelling {
     /// Remembers a name, unless it is too long to be a command.
     #[inline]
-    pub fn note(&mut self, name: &[u8]) {
+    pub fn record(&mut self, name: &[u8]) {
         self.0.clear();
-        if name.len() <= WORD_BYTES_MAX {
+        if name.len() <= ARG_BYTES_MAX {
             self.0.extend_from_slice(name);
         }
     }
@@ -155,34 +156,34 @@ impl Spelling {
     }
 }
 
-/// An arbiter's slow log.
+/// The slow log of one worker thread.
 #[derive(Clone, Debug, Default)]
-pub struct SlowLog(VecDeque<Slow>);
+pub struct SlowLog(VecDeque<SlowLogEntry>);
 
 impl SlowLog {
-    /// Takes an entry, and forgets the oldest beyond `max`.
-    pub fn push(&mut self, entry: Slow, max: usize) {
+    /// Appends an entry, and drops the oldest entries beyond `max`.
+    pub fn push(&mut self, entry: SlowLogEntry, max: usize) {
         self.0.push_back(entry);
         while self.0.len() > max {
             self.0.pop_front();
         }
     }
 
-    /// The entries, the oldest first.
-    pub fn entries(&self) -> Vec<Slow> {
+    /// Returns the entries, oldest first.
+    pub fn entries(&self) -> Vec<SlowLogEntry> {
         self.0.iter().cloned().collect()
     }
 
-    /// Forgets all.
+    /// Removes all entries.
     pub fn clear(&mut self) {
         self.0.clear();
     }
 }
 
-/// Shows entries as `SLOWLOG GET` does.
-pub(super) fn show_slow(entries: &[Slow], reply: &mut Reply<'_>) {
+/// Writes entries in the format of `SLOWLOG GET`.
+pub(super) fn write_slow_log(entries: &[SlowLogEntry], reply: &mut Reply<'_>) {
     reply.array(entries.len());
-    for Slow { id, at, micros, argv, address, name } in entries {
+    for SlowLogEntry { id, at, micros, argv, address, name } in entries {
         reply.array(6);
         reply.int(*id as i64);
         reply.int((at.0 / 1000) as i64);
@@ -194,22 +195,22 @@ pub(super) fn show_slow(entries: &[Slow], reply: &mut Reply<'_>) {
     }
 }
 
-/// The greatest latency of one second.
+/// A latency sample: the highest latency within one second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Spike {
-    /// Which second, since the Unix epoch.
+    /// The second, as a Unix timestamp.
     pub second: u64,
-    /// Milliseconds.
+    /// The latency in milliseconds.
     pub ms: u64,
 }
 
-/// What the latency monitor saw, by event.
+/// The latency monitor's samples and all-time maximum for each event.
 #[derive(Clone, Debug, Default)]
-pub struct Events(BTreeMap<&'static str, (VecDeque<Spike>, u64)>);
+pub struct LatencyEvents(BTreeMap<&'static str, (VecDeque<Spike>, u64)>);
 
-impl Events {
-    /// Notes a latency that reached the threshold.
-    pub fn note(&mut self, event: &'static str, spike: Spike) {
+impl LatencyEvents {
+    /// Records a latency that reached the threshold.
+    pub fn record(&mut self, event: &'static str, spike: Spike) {
         let (samples, max) = self.0.entry(event).or_default();
         *max = spike.ms.max(*max);
         match samples.back_mut() {
@@ -221,7 +222,8 @@ impl Events {
         }
     }
 
-    /// Everything, to be merged with what others saw.
+    /// Returns each event's name, samples and maximum, for merging with those of other worker
+    /// threads.
     pub fn all(&self) -> Vec<(&'static str, Vec<Spike>, u64)> {
         let events = self.0.iter();
         events
@@ -229,8 +231,8 @@ impl Events {
             .collect()
     }
 
-    /// Forgets the events named, or all when none is. Returns how many there were.
-    pub fn forget(&mut self, named: &[Vec<u8>]) -> u64 {
+    /// Removes the named events, or all events if `named` is empty. Returns the number removed.
+    pub fn reset(&mut self, named: &[Vec<u8>]) -> u64 {
         let before = self.0.len();
         let meant = |event: &str| {
             named.is_empty() || named.iter().any(|name| name.eq_ignore_ascii_case(event.as_bytes()))
@@ -243,7 +245,7 @@ impl Events {
         for (event, samples, greatest) in more {
             let (known, max) = self.0.entry(event).or_default();
             let mut all: Vec<Spike> = known.iter().copied().chain(samples).collect();
-            // Of a second that several arbiters saw, the greatest counts.
+            // If several workers have a sample for the same second, keep the highest.
             all.sort_unstable_by_key(|spike| (spike.second, std::cmp::Reverse(spike.ms)));
             all.dedup_by_key(|spike| spike.second);
             *known = all.into();
@@ -280,7 +282,7 @@ impl Events {
 
     pub(super) fn graph(&self, event: &[u8], now: Millis, reply: &mut Reply<'_>) {
         let Some((samples, max)) = self.of(event) else {
-            let shown = super::clip(event, WORD_BYTES_MAX);
+            let shown = super::clip(event, ARG_BYTES_MAX);
             let text = [b"ERR No samples available for event '".as_slice(), shown, b"'"].concat();
             return reply.error_bytes(&text);
         };
@@ -319,7 +321,12 @@ impl Events {
     }
 }
 
-fn slowlog_get(_: &Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<NodeQuery> {
+fn slowlog_get(
+    _: &Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> Option<NodeQuery> {
     let count = match argv.len() {
         2 => Some(10),
         3 => parse_int(argv.get(2)),
@@ -329,8 +336,13 @@ fn slowlog_get(_: &Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> 
         }
     };
     match count {
-        Some(-1) => Some(NodeQuery::Ask(Question::Slow, Show::Slow(usize::MAX))),
-        Some(count @ 0..) => Some(NodeQuery::Ask(Question::Slow, Show::Slow(count as usize))),
+        Some(-1) => {
+            Some(NodeQuery::Broadcast(WorkerRequest::SlowLog, NodeReplyFormat::SlowLog(usize::MAX)))
+        }
+        Some(count @ 0..) => Some(NodeQuery::Broadcast(
+            WorkerRequest::SlowLog,
+            NodeReplyFormat::SlowLog(count as usize),
+        )),
         _ => {
             reply.error("ERR count should be greater than or equal to -1");
             None
@@ -338,43 +350,71 @@ fn slowlog_get(_: &Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> 
     }
 }
 
-fn slowlog_len(_: &Client, _: &Facts, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Ask(Question::Slow, Show::SlowLen))
+fn slowlog_len(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
+    Some(NodeQuery::Broadcast(WorkerRequest::SlowLog, NodeReplyFormat::SlowLogLen))
 }
 
-fn slowlog_reset(_: &Client, _: &Facts, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Ask(Question::ForgetSlow, Show::Ok))
+fn slowlog_reset(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
+    Some(NodeQuery::Broadcast(WorkerRequest::ResetSlowLog, NodeReplyFormat::Ok))
 }
 
-fn slowlog_help(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn slowlog_help(
+    _: &mut Client,
+    _: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     super::help("SLOWLOG", SLOWLOG, reply);
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn latency_latest(_: &Client, _: &Facts, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Ask(Question::Spikes, Show::Latest))
+fn latency_latest(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
+    Some(NodeQuery::Broadcast(WorkerRequest::Spikes, NodeReplyFormat::Latest))
 }
 
-fn latency_history(_: &Client, _: &Facts, argv: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Ask(Question::Spikes, Show::History(argv.get(2).to_vec())))
+fn latency_history(
+    _: &Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    _: &mut Reply<'_>,
+) -> Option<NodeQuery> {
+    Some(NodeQuery::Broadcast(
+        WorkerRequest::Spikes,
+        NodeReplyFormat::History(argv.get(2).to_vec()),
+    ))
 }
 
-fn latency_graph(_: &Client, _: &Facts, argv: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Ask(Question::Spikes, Show::Graph(argv.get(2).to_vec())))
+fn latency_graph(
+    _: &Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    _: &mut Reply<'_>,
+) -> Option<NodeQuery> {
+    Some(NodeQuery::Broadcast(WorkerRequest::Spikes, NodeReplyFormat::Graph(argv.get(2).to_vec())))
 }
 
-fn latency_doctor(_: &Client, _: &Facts, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Ask(Question::Spikes, Show::Doctor))
+fn latency_doctor(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
+    Some(NodeQuery::Broadcast(WorkerRequest::Spikes, NodeReplyFormat::Doctor))
 }
 
-fn latency_reset(_: &Client, _: &Facts, argv: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
+fn latency_reset(
+    _: &Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    _: &mut Reply<'_>,
+) -> Option<NodeQuery> {
     let events = argv.from(2).map(<[u8]>::to_vec).collect();
-    Some(NodeQuery::Ask(Question::ForgetSpikes(events), Show::Sum))
+    Some(NodeQuery::Broadcast(WorkerRequest::ResetSpikes(events), NodeReplyFormat::Sum))
 }
 
-fn latency_help(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn latency_help(
+    _: &mut Client,
+    _: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     super::help("LATENCY", LATENCY, reply);
-    Then::Continue
+    SessionAction::Continue
 }
 
 #[cfg(test)]
@@ -382,7 +422,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_commands_are_clipped_as_redis_clips_them() {
+    fn long_commands_are_truncated_like_redis() {
         let argv: Vec<Vec<u8>> = (0..40).map(|n| vec![b'x'; 100 + n]).collect();
         let clipped = SlowArgs::new(argv.iter().map(Vec::as_slice));
         let clipped: Vec<&[u8]> = clipped.iter().collect();
@@ -393,24 +433,24 @@ mod tests {
     }
 
     #[test]
-    fn the_log_forgets_the_oldest() {
+    fn slow_log_drops_oldest_entries() {
         let mut log = SlowLog::default();
         for id in 0..5 {
             let (argv, address, name) = (SlowArgs::default(), String::new(), String::new());
-            log.push(Slow { id, at: Millis(0), micros: 1, argv, address, name }, 3);
+            log.push(SlowLogEntry { id, at: Millis(0), micros: 1, argv, address, name }, 3);
         }
         let ids: Vec<u64> = log.entries().iter().map(|entry| entry.id).collect();
         assert_eq!(ids, [2, 3, 4]);
     }
 
     #[test]
-    fn what_arbiters_saw_becomes_one() {
-        let mut events = [Events::default(), Events::default()];
-        events[0].note("command", Spike { second: 1, ms: 5 });
-        events[0].note("command", Spike { second: 1, ms: 3 });
-        events[0].note("command", Spike { second: 4, ms: 2 });
-        events[1].note("command", Spike { second: 1, ms: 9 });
-        let mut all = Events::default();
+    fn samples_of_workers_are_merged() {
+        let mut events = [LatencyEvents::default(), LatencyEvents::default()];
+        events[0].record("command", Spike { second: 1, ms: 5 });
+        events[0].record("command", Spike { second: 1, ms: 3 });
+        events[0].record("command", Spike { second: 4, ms: 2 });
+        events[1].record("command", Spike { second: 1, ms: 9 });
+        let mut all = LatencyEvents::default();
         events.iter().for_each(|events| all.merge(events.all()));
         let mut out = Vec::new();
         all.history(b"COMMAND", &mut Reply::new(&mut out, false));
@@ -418,6 +458,6 @@ mod tests {
         out.clear();
         all.latest(&mut Reply::new(&mut out, false));
         assert_eq!(out, b"*1\r\n*4\r\n$7\r\ncommand\r\n:4\r\n:2\r\n:9\r\n");
-        assert_eq!((all.forget(&[b"other".to_vec()]), all.forget(&[])), (0, 1));
+        assert_eq!((all.reset(&[b"other".to_vec()]), all.reset(&[])), (0, 1));
     }
 }

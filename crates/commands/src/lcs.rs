@@ -1,24 +1,24 @@
-//! `LCS`: the longest common subsequence of two strings, by the textbook's table of lengths
-//! (Cormen et al., section 15.4) and a walk back through it.
+//! `LCS`: finds the longest common subsequence of two strings. It fills the standard
+//! dynamic-programming table (Cormen et al., section 15.4) and backtracks through it.
 
 use super::spec::{
-    ANSWERS_VALUES, CommandGroup, Doc, GOES_THROUGH, Keys, READONLY, Spec, Split, data,
+    CommandGroup, Doc, Keys, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split, data,
 };
 use super::{Call, NOT_AN_INTEGER, SYNTAX};
 use quorate_store::number::parse_int;
 
-/// Entries that the table of lengths may have: 128 MiB, about a tenth of a second.
+/// The maximum number of cells in the table. A full table takes 128 MiB and about 0.1 s to compute.
 const CELLS_MAX: usize = 32 << 20;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "lcs", arity: -3, flags: READONLY | ANSWERS_VALUES | GOES_THROUGH, keys: Keys { first: 1, last: 2, step: 1 }, run: data(22, lcs, Split::Gather),
+    Spec { name: "lcs", arity: -3, flags: READONLY | RETURNS_VALUES | SCANS_VALUES, keys: Keys { first: 1, last: 2, step: 1 }, run: data(22, lcs, Split::Gather),
         doc: Doc { group: CommandGroup::String, since: "7.0.0", complexity: "O(N*M) with N and M the lengths of the strings",
             summary: "Finds the longest common subsequence of two strings.",
             syntax: "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]" } },
 ];
 
-/// What is asked of the subsequence.
+/// The options of `LCS`.
 #[derive(Default)]
 struct LcsOptions {
     length: bool,
@@ -52,7 +52,7 @@ fn options(call: &Call<'_>) -> Result<LcsOptions, &'static str> {
     Ok(options)
 }
 
-/// The lengths of the longest common subsequences of all pairs of beginnings.
+/// The length of the longest common subsequence for every pair of prefixes.
 struct Lengths {
     cells: Vec<u32>,
     columns: usize,
@@ -76,7 +76,7 @@ impl Lengths {
     }
 }
 
-/// Bytes that the strings have in common one after the other: from where in each, and how many.
+/// A contiguous run of common bytes: its start offset in each string, and its length.
 struct Match {
     a: usize,
     b: usize,
@@ -95,7 +95,7 @@ fn lcs(call: &mut Call<'_>) {
             string.extend_from_slice(value);
         }
     }
-    // Redis looks at the keys first.
+    // Redis checks the key types before the options.
     let options = match options(call) {
         Ok(options) => options,
         Err(error) => return call.reply.error(error),
@@ -110,7 +110,7 @@ fn lcs(call: &mut Call<'_>) {
     if options.length {
         return call.reply.int(i64::from(length));
     }
-    let (common, matches) = walk(a, b, &lengths);
+    let (common, matches) = backtrack(a, b, &lengths);
     if !options.matches {
         return call.reply.bulk(&common);
     }
@@ -135,8 +135,8 @@ fn lcs(call: &mut Call<'_>) {
     reply.int(i64::from(length));
 }
 
-/// The subsequence, and the runs it is made of from the last to the first.
-fn walk(a: &[u8], b: &[u8], lengths: &Lengths) -> (Vec<u8>, Vec<Match>) {
+/// Backtracks through the table. Returns the subsequence and its contiguous runs, last run first.
+fn backtrack(a: &[u8], b: &[u8], lengths: &Lengths) -> (Vec<u8>, Vec<Match>) {
     let (mut i, mut j) = (a.len(), b.len());
     let mut common = Vec::new();
     let mut matches: Vec<Match> = Vec::new();

@@ -1,12 +1,55 @@
-//! What clients can ask: the Redis commands.
+//! The Redis commands: their argument parsing, routing, execution and replies.
 //!
-//! A request's way: [`resolve`] finds the command's row in the table ([`spec`]) and answers what
-//! is no command in Redis's words; [`plan`] says which partitions have to do what; the partitions
-//! run the operations through [`Redis`], the [`Machine`] over the same table; and the plan's
-//! layout puts their replies together. Commands that need no data are answered by the session
-//! itself, from its own state ([`client`]) and what the node tells of itself ([`facts`]).
+//! A Redis server runs each command on one thread that owns all keys. Quorate spreads the keys over
+//! replicated partitions, yet must return the same replies and errors. This crate holds everything
+//! that depends on the meaning of a command, so the layers below can order, lock and replicate
+//! operations without interpreting them.
 //!
-//! Everything here is pure: no sockets, mailboxes or clocks.
+//! The crate does no I/O and reads no clock. Writes are deterministic: replicas that run the same
+//! operations at the same timestamps hold the same data.
+//!
+//! # The path of a request
+//!
+//! ```text
+//!   request --> resolve --> plan --+--> session handler (PING, HELLO) --+--> reply
+//!                                  |                                    |
+//!                                  +--> operations --> Redis::run ------+
+//!                                       per partition  in each   merge
+//! ```
+//!
+//! 1. [`resolve`] finds the command in the command table and checks its arity.
+//! 2. [`plan`] turns the command into operations for the partitions that hold its keys.
+//! 3. Each partition runs its operations through [`Redis`], which implements [`StateMachine`].
+//! 4. The plan's layout merges the partitions' replies into one.
+//!
+//! For example, take `MGET a b c`, with `a` and `c` in partition 1 and `b` in partition 4. The plan
+//! is a read transaction with two operations for partition 1 and one for partition 4. Its layout
+//! puts the three values back in argument order. If all three keys were in one partition, the
+//! command would go there as a single operation.
+//!
+//! # Terms
+//!
+//! - A **spec** is a command's entry in the command table: arity, flags, key positions and handler.
+//! - An **operation** is a command, or part of one, addressed to one partition. It carries an
+//!   opcode instead of the command name.
+//! - A **table** is a Redis logical database, as chosen by `SELECT`.
+//! - A **session** serves one client connection. It answers commands that need no data from its own
+//!   state ([`client`]) and the node's statistics ([`stats`]).
+//! - An **effect** is a write made by a script, logged in place of the script.
+//!
+//! # Modules
+//!
+//! | Area | Modules |
+//! | --- | --- |
+//! | Dispatch | [`spec`], [`argv`], [`plan`], [`reply`], [`describe`] |
+//! | Data types | `strings`, `bits`, `hashes`, `lists`, `sets`, `sorted_sets`, `streams`, `geo`, `hyperloglog` |
+//! | Keys of any type | `keys`, `rename`, `sort`, [`scan`], [`object`], [`dump`] |
+//! | Transactions | [`transaction`] |
+//! | Blocking commands | `blocking`, [`blocked`], `waits` |
+//! | Scripts | [`scripts`], [`workspace`], [`effects`], [`ttl`], [`catalog`] |
+//! | Notifications | [`pubsub`], [`tracking`], `events` |
+//! | Eventually consistent tables | [`eventual`] |
+//! | Connection and server | [`connection`], [`acl`], [`settings`], [`latency`], [`node_query`], `server`, `cluster` |
 
 #![forbid(unsafe_code)]
 
@@ -26,9 +69,9 @@ pub mod dump;
 pub mod effects;
 mod events;
 pub mod eventual;
-pub mod facts;
 mod float;
 mod geo;
+pub mod stats;
 
 mod hashes;
 mod hyperloglog;
@@ -65,7 +108,7 @@ pub mod written;
 use argv::Argv;
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::machine::{
-    Answered, EFFORT_TOGETHER_MAX, ELEMENTS_TOGETHER_MAX, Machine, Quorum, Scope, too_long,
+    Answered, Quorum, Scope, StateMachine, TXN_COST_MAX, TXN_ELEMENTS_MAX, too_long,
 };
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Args, Op, OpCode, OpHead};
@@ -73,23 +116,26 @@ use quorate_store::number::parse_int;
 use quorate_store::tables::Access;
 use quorate_store::tables::{Expires, ItemRef, KeyRef, Tables};
 use quorate_store::value::WrongType;
-use quorate_store::waiters::Stand;
+use quorate_store::waiters::WaitTarget;
 use quorate_txn::coordinator::GATHERED_KEYS_MAX;
 use reply::Reply;
 use spec::{CommandGroup, Run, Spec};
 use std::borrow::Cow;
 pub use streams::with_block_size;
 
-/// The longest value, as Redis's `proto-max-bulk-len` has it.
+/// The maximum value size in bytes, matching Redis's `proto-max-bulk-len`.
 pub(crate) const VALUE_BYTES_MAX: usize = 512 << 20;
 
-/// The longest key: what an item's header can tell. Redis has no bound of its own for keys.
+/// The maximum key length in bytes, limited by the length field of an item's header. Redis has no
+/// separate limit for keys.
 pub(crate) const KEY_BYTES_MAX: usize = (1 << 24) - 1;
 
-/// What became of an operation: its reply is written, or is this error alone.
-type Answer = Result<(), CommandError>;
+/// The result of a handler. `Ok` means that the reply is written, and an error replaces the whole
+/// reply.
+type CommandResult = Result<(), CommandError>;
 
-/// Why an operation was not carried out, as its client is told. It may repeat the client's own bytes.
+/// The error reply of a failed operation. It holds bytes because it may echo the client's
+/// arguments.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct CommandError(Cow<'static, [u8]>);
 
@@ -117,8 +163,8 @@ impl From<WrongType> for CommandError {
     }
 }
 
-/// Makes a function that runs where the data lies of one that may fail ([`Answer`]): an error replaces
-/// what was written of the reply.
+/// Wraps a handler that returns [`CommandResult`] as a plain data handler. An error replaces any partial
+/// reply.
 macro_rules! fallible {
     ($run:path) => {{
         fn run(call: &mut $crate::Call<'_>) {
@@ -134,14 +180,14 @@ use fallible;
 
 const SYNTAX: &str = "ERR syntax error";
 const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
-/// The error for an argument that should be a number.
+/// The error for an argument that is not a valid integer.
 pub const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 
-/// The Redis commands as a partition runs them.
+/// The state machine that runs Redis commands in a partition.
 #[derive(Debug)]
 pub struct Redis;
 
-impl Machine for Redis {
+impl StateMachine for Redis {
     #[inline]
     fn knows(code: OpCode) -> bool {
         spec::by_code(code).is_some()
@@ -158,8 +204,8 @@ impl Machine for Redis {
     }
 
     #[inline]
-    fn goes_through(code: OpCode) -> bool {
-        spec::by_code(code).is_some_and(|(spec, _)| spec.doc.group.is_of_collections())
+    fn scans_values(code: OpCode) -> bool {
+        spec::by_code(code).is_some_and(|(spec, _)| spec.doc.group.is_collection())
     }
 
     fn quorum(op: &Op<'_>, usual: Quorum) -> Quorum {
@@ -174,10 +220,10 @@ impl Machine for Redis {
     #[inline]
     fn keys(op: &Op<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {
         let Some((spec, data)) = spec::by_code(op.head.code) else { return };
-        if let Some(reach) = data.reach {
+        if let Some(reach) = data.visit_keys {
             return reach(op.head.table, op.args, visit);
         }
-        // The table counts words with the command's name, an operation's arguments lack it.
+        // Key positions count the command name, but an operation's arguments omit it.
         for position in spec.keys.positions(op.args.len() + 1) {
             visit(op.head.table, op.args.get(position - 1));
         }
@@ -192,27 +238,28 @@ impl Machine for Redis {
         ttl::uses_clock(op)
     }
 
-    fn roams(op: &Op<'_>) -> bool {
-        spec::by_code(op.head.code).is_some_and(|(spec, _)| sort::roams(spec, op.args.iter()))
+    fn has_dynamic_keys(op: &Op<'_>) -> bool {
+        spec::by_code(op.head.code)
+            .is_some_and(|(spec, _)| sort::has_dynamic_keys(spec, op.args.iter()))
     }
 
     #[inline]
     fn reply_bytes(op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
         match spec::by_code(op.head.code) {
-            Some((spec, _)) if spec.flags & spec::ANSWERS_VALUES != 0 => {
-                value_bytes_answered(spec, op.args, values)
+            Some((spec, _)) if spec.flags & spec::RETURNS_VALUES != 0 => {
+                estimate_reply_bytes(spec, op.args, values)
             }
             _ => 0,
         }
     }
 
     #[inline]
-    fn effort(op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
+    fn cost(op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
         match spec::by_code(op.head.code) {
-            Some((spec, _)) if spec.flags & spec::GOES_THROUGH != 0 => match spec.name {
-                // Each byte of the one value is compared with each of the other.
+            Some((spec, _)) if spec.flags & spec::SCANS_VALUES != 0 => match spec.name {
+                // `LCS` compares each byte of one value with each byte of the other.
                 "lcs" => (values() / 2).saturating_pow(2),
-                "restore" => dump::reach(op.args),
+                "restore" => dump::expanded_len(op.args),
                 "hscan" | "sscan" | "zscan" => {
                     let patterns = op.args.iter().skip(2).map(quorate_store::glob::steps_per_byte);
                     patterns.max().unwrap_or(0).saturating_mul(values())
@@ -226,9 +273,11 @@ impl Machine for Redis {
     fn growth(op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
         let op = &effects::growing_command(op).unwrap_or(*op);
         let reach = match spec::by_code(op.head.code) {
-            Some((spec, _)) if spec.name == "setrange" => strings::reach(op.args),
-            Some((spec, _)) if matches!(spec.name, "setbit" | "bitfield") => bits::reach(op.args),
-            Some((spec, _)) if spec.name == "restore" => dump::reach(op.args),
+            Some((spec, _)) if spec.name == "setrange" => strings::required_len(op.args),
+            Some((spec, _)) if matches!(spec.name, "setbit" | "bitfield") => {
+                bits::required_len(op.args)
+            }
+            Some((spec, _)) if spec.name == "restore" => dump::expanded_len(op.args),
             Some((spec, _)) if spec.doc.group == CommandGroup::HyperLogLog => {
                 hyperloglog::DENSE_BYTES
             }
@@ -238,11 +287,13 @@ impl Machine for Redis {
     }
 
     #[inline]
-    fn stretches(op: &Op<'_>) -> usize {
+    fn max_growth(op: &Op<'_>) -> usize {
         match spec::by_code(op.head.code) {
-            Some((spec, _)) if spec.flags & spec::STRETCHES != 0 => bytes_stretched(spec, op.args),
+            Some((spec, _)) if spec.flags & spec::GROWS_VALUES != 0 => {
+                max_growth_bytes(spec, op.args)
+            }
             _ if op.head.code == effects::GROWING_EFFECT => {
-                effects::growing_command(op).map_or(0, |command| Redis::stretches(&command))
+                effects::growing_command(op).map_or(0, |command| Redis::max_growth(&command))
             }
             _ => 0,
         }
@@ -265,21 +316,21 @@ impl Machine for Redis {
             None => (data.run)(call),
             Some(rule) => eventual::run(spec, &data, call, rule),
         };
-        match call.tables.is_heard() {
+        match call.tables.is_recording_events() {
             false => run(&mut call),
-            true => events::run_heard(spec, &data, op, &mut call, run),
+            true => events::run_with_events(spec, &data, op, &mut call, run),
         }
-        if call.reply.is_cut() {
+        if call.reply.is_truncated() {
             let refusal = refusal_text(&too_long::<Redis>(op.head));
             call.reply.replace_by_error(begun, refusal.as_bytes());
         }
     }
 
-    fn available(tables: &mut Tables, stand: Stand<'_>) -> usize {
+    fn available(tables: &mut Tables, stand: WaitTarget<'_>) -> usize {
         waits::available(tables, stand)
     }
 
-    fn foretell(op: &Op<'_>, reply: &mut Vec<u8>) -> bool {
+    fn constant_reply(op: &Op<'_>, reply: &mut Vec<u8>) -> bool {
         let Some((spec, _)) = spec::by_code(op.head.code) else { return false };
         if matches!(op.head.code, effects::EFFECT | effects::GROWING_EFFECT) {
             return true;
@@ -318,13 +369,14 @@ impl Machine for Redis {
     }
 }
 
-/// How long `LCS` tells a match of one byte.
+/// The approximate reply size in bytes of a one-byte match in `LCS`.
 const MATCH_BYTES: usize = 64;
 
-/// About how long the reply is of a command that answers with values of so many bytes.
-fn value_bytes_answered(spec: &Spec, args: Args<'_>, values: &mut dyn FnMut() -> usize) -> usize {
+/// Estimates the reply size in bytes of a command that returns values. `values` returns the total
+/// size of its keys' values.
+fn estimate_reply_bytes(spec: &Spec, args: Args<'_>, values: &mut dyn FnMut() -> usize) -> usize {
     match spec.name {
-        // Without options.
+        // Without options, `SET` cannot return the old value.
         "set" if args.len() <= 2 => 0,
         "getrange" | "substr" => {
             let ends = [1, 2].map(|at| parse_int(args.get(at)));
@@ -336,37 +388,38 @@ fn value_bytes_answered(spec: &Spec, args: Args<'_>, values: &mut dyn FnMut() ->
         }
         "lcs" => values().saturating_mul(MATCH_BYTES),
         "lrange" | "lpop" | "rpop" | "lmpop" | "blmpop" => {
-            lists::bytes_answered(spec.name, args, values)
+            lists::estimate_reply_bytes(spec.name, args, values)
         }
         "spop" | "srandmember" | "hrandfield" => {
             let count = if args.len() > 1 { parse_int(args.get(1)).unwrap_or(1) } else { 1 };
-            lists::few_elements(count.saturating_abs(), values)
+            lists::estimate_element_bytes(count.saturating_abs(), values)
         }
         "xrange" | "xrevrange" | "xread" | "xreadgroup" | "xclaim" | "xautoclaim" | "stream" => {
-            streams::bytes_answered(spec.name, args, values)
+            streams::estimate_reply_bytes(spec.name, args, values)
         }
         _ if spec.doc.group == spec::CommandGroup::SortedSet => {
-            sorted_sets::bytes_answered(spec.name, args, values)
+            sorted_sets::estimate_reply_bytes(spec.name, args, values)
         }
         _ => values(),
     }
 }
 
-/// By how many bytes a command may make a value longer, however short its arguments are.
-fn bytes_stretched(spec: &Spec, args: Args<'_>) -> usize {
+/// Returns an upper bound on the bytes that a command may add to a value, however short its
+/// arguments are. Returns `usize::MAX` if the arguments give no bound.
+fn max_growth_bytes(spec: &Spec, args: Args<'_>) -> usize {
     let offset = || usize::try_from(parse_int(args.get(1))?).ok();
     let bytes = match spec.name {
         "setrange" => offset().map(|at| at.saturating_add(args.get(2).len())),
         "setbit" => offset().map(|at| at / 8 + 1),
-        "restore" => Some(dump::reach(args)),
+        "restore" => Some(dump::expanded_len(args)),
         "pfadd" | "pfdebug" | "pfmerge" => Some(hyperloglog::DENSE_BYTES),
         _ => return usize::MAX,
     };
-    // One that cannot be read changes nothing.
+    // A command with an invalid offset changes nothing.
     bytes.unwrap_or(0)
 }
 
-/// The error that tells a client why it was not served.
+/// Returns the client-facing error message for a rejected request.
 pub fn refusal_text(refusal: &Refusal) -> String {
     match refusal {
         Refusal::Unreachable(node) => format!("CLUSTERDOWN node {node} cannot be reached"),
@@ -374,74 +427,75 @@ pub fn refusal_text(refusal: &Refusal) -> String {
         Refusal::NoLeader(partition) => {
             format!("CLUSTERDOWN partition {partition} has no leader: was not executed")
         }
-        Refusal::Deposed(partition) => {
+        Refusal::LeadershipLost(partition) => {
             format!("TRYAGAIN the leader of partition {partition} changed: was not executed")
         }
         Refusal::Unknown(partition) => format!(
             "UNKNOWN the leader of partition {partition} was lost with the write under way: it may \
              have been applied"
         ),
-        Refusal::Gathers(keys) => format!(
+        Refusal::TooManyKeys(keys) => format!(
             "ERR the command gathers {keys} keys at one node, where {GATHERED_KEYS_MAX} are allowed"
         ),
-        Refusal::TooMuch => format!(
+        Refusal::CostLimit => format!(
             "ERR what is to be executed together goes through, or answers with, more than \
-             {EFFORT_TOGETHER_MAX} bytes of values, or gathers more than {ELEMENTS_TOGETHER_MAX} \
+             {TXN_COST_MAX} bytes of values, or gathers more than {TXN_ELEMENTS_MAX} \
              elements at one node: nothing was executed"
         ),
         Refusal::TooLong => "ERR the request or its reply is too long".into(),
-        Refusal::Untold => {
+        Refusal::AppliedReplyTooLarge => {
             "UNKNOWN the write was applied, and its reply is too long to be given".into()
         }
-        Refusal::Crowded => "TRYAGAIN the replies given beside it are too long".into(),
+        Refusal::ReplyBudgetExceeded => "TRYAGAIN the replies given beside it are too long".into(),
         Refusal::Locked => "TRYAGAIN a transaction holds the key for too long".into(),
         Refusal::Contention => "TRYAGAIN the transaction lost its locks too often".into(),
-        Refusal::Full => "OOM command not allowed when used memory > 'maxmemory'.".into(),
+        Refusal::OutOfMemory => "OOM command not allowed when used memory > 'maxmemory'.".into(),
         Refusal::Busy => "BUSY Redis is busy running a script. You can stop it with SCRIPT KILL or FUNCTION KILL.".into(),
         Refusal::Stopping => "CLUSTERDOWN the node is stopping".into(),
     }
 }
 
-/// An operation as its function meets it.
+/// The context that a data handler receives for one operation.
 pub struct Call<'a> {
-    /// The arguments, without the command's name.
+    /// The arguments, without the command name.
     pub args: Args<'a>,
-    /// The table it works on.
+    /// The selected table.
     pub table: TableIndex,
-    /// The placing hash of its first key.
+    /// The hash of the first key, which locates it in the table.
     pub hash: u64,
-    /// The partition it runs in.
+    /// The partition that runs the operation.
     pub partition: PartitionId,
-    /// The moment it runs at.
+    /// The operation's timestamp.
     pub now: Millis,
     /// The partition's tables.
     pub tables: &'a mut Tables,
-    /// Where its reply goes.
+    /// The reply writer.
     pub reply: Reply<'a>,
 }
 
-/// How often `ZUNION`, `ZINTER`, `ZDIFF`, `XREAD` and their variants accept the same key.
+/// The maximum number of times that `ZUNION`, `ZINTER`, `ZDIFF`, `XREAD` and their variants accept
+/// the same key.
 const KEY_REPEATS_MAX: usize = 16;
 
 impl<'a> Call<'a> {
-    /// The item under the operation's first argument.
+    /// Returns the item stored at the key in the first argument.
     #[inline]
     fn get(&mut self) -> Option<ItemRef<'_>> {
         self.tables.get(self.table, self.hash, self.args.get(0))
     }
 
-    /// The same, looked at without being used: its idle time goes on.
+    /// Like `get`, but does not reset the item's idle time.
     fn peek(&mut self) -> Option<ItemRef<'_>> {
         self.tables.peek(self.table, self.hash, self.args.get(0))
     }
 
-    /// The key that is the operation's first argument.
+    /// Returns the first argument as a key.
     #[inline]
     fn key(&self) -> KeyRef<'a> {
         KeyRef { table: self.table, hash: self.hash, name: self.args.get(0) }
     }
 
-    /// The key that is the argument at `index`.
+    /// Returns the argument at `index` as a key.
     #[inline]
     fn key_at(&self, index: usize) -> KeyRef<'a> {
         KeyRef { table: self.table, hash: self.hash_of(index), name: self.args.get(index) }
@@ -461,7 +515,7 @@ impl<'a> Call<'a> {
 
     /// Fails if a key occurs more than [`KEY_REPEATS_MAX`] times among the arguments at `indices`. This is
     /// for commands that have to read a value again for each occurrence.
-    fn limit_repeats(&self, indices: std::ops::Range<usize>) -> Answer {
+    fn limit_repeats(&self, indices: std::ops::Range<usize>) -> CommandResult {
         if indices.len() > KEY_REPEATS_MAX
             && !self.tables.replays_legacy_entry()
             && self.distinct_keys(indices).iter().any(|(_, count)| *count > KEY_REPEATS_MAX)
@@ -474,8 +528,8 @@ impl<'a> Call<'a> {
         Ok(())
     }
 
-    /// How long the string under the first argument is, 0 if there is none; nothing if it is of
-    /// another type, which is answered.
+    /// Returns the length of the string at the first key, or 0 if the key is missing. If the key
+    /// holds another type, writes a `WRONGTYPE` error and returns `None`.
     fn string_len(&mut self) -> Option<usize> {
         let length = self.get().map_or(Ok(0), |item| item.value().string().map(<[u8]>::len));
         if length.is_err() {
@@ -484,18 +538,18 @@ impl<'a> Call<'a> {
         length.ok()
     }
 
-    /// Puts a value under the operation's first argument.
+    /// Stores a string at the first key.
     #[inline]
     fn put(&mut self, value: &[u8], expires: Expires) {
         self.tables.put(self.table, self.hash, self.args.get(0), value, expires);
     }
 
-    /// Removes what is under the operation's first argument.
+    /// Removes the first key, and returns whether it existed.
     fn remove(&mut self) -> bool {
         self.tables.remove(self.table, self.hash, self.args.get(0))
     }
 
-    /// The placing hash of the key at `index`, given for the first one.
+    /// Returns the hash of the key at `index`. The first key's hash is precomputed.
     #[inline]
     fn hash_of(&self, index: usize) -> u64 {
         match index {
@@ -505,16 +559,17 @@ impl<'a> Call<'a> {
     }
 }
 
-/// The row of a request's command; what is none, or has too few or too many words, is answered.
+/// Returns the spec of a request's command or subcommand. If the name is unknown or the arity is
+/// wrong, writes the error and returns `None`.
 #[inline(always)]
 pub fn resolve(argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<&'static Spec> {
     let Some(spec) = spec::lookup(argv.name()) else {
         unknown_command(argv, reply);
         return None;
     };
-    if !spec.admits(argv.len()) {
+    if !spec.accepts_arity(argv.len()) {
         match is_exec(argv) {
-            // All that was queued is forgotten.
+            // An invalid `EXEC` discards the queued commands.
             true => reply.error(&format!(
                 "EXECABORT Transaction discarded because of: {}",
                 wrong_arity_text(spec.name).trim_start_matches("ERR "),
@@ -533,32 +588,34 @@ pub fn resolve(argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<&'static Spec> {
         unknown_subcommand(spec.name, name, reply);
         return None;
     };
-    if !sub.admits(argv.len()) {
+    if !sub.accepts_arity(argv.len()) {
         wrong_arity(&format!("{}|{}", spec.name, sub.name), reply);
         return None;
     }
     Some(sub)
 }
 
-/// Whether it is an `XREAD` or `XREADGROUP` that would wait.
+/// Returns whether the request is an `XREAD` or `XREADGROUP` with the `BLOCK` option.
 pub fn waits_for_entries(spec: &Spec, argv: Argv<'_>) -> bool {
     spec.flags & spec::BLOCKING != 0
         && spec.doc.group == CommandGroup::Stream
-        && streams::read::StreamsAsked::has_block(argv, spec.access() == Access::Write)
+        && streams::read::XreadRequest::has_block(argv, spec.access() == Access::Write)
 }
 
-/// Whether it is `EXEC`: one that [`resolve`] refuses ends the transaction all the same.
+/// Returns whether the request is `EXEC`, which ends the transaction even if [`resolve`] rejects
+/// it.
 pub fn is_exec(argv: Argv<'_>) -> bool {
     argv.name().eq_ignore_ascii_case(b"exec")
 }
 
-/// Whether it is a line of an HTTP request: a web page may have a browser send one whose body is
-/// commands, so the connection ends before anything behind it is executed.
+/// Returns whether the request looks like a line of HTTP. A web page can make a browser send an
+/// HTTP request whose body contains commands, so the connection must close before it executes
+/// anything further.
 pub fn is_http(argv: Argv<'_>) -> bool {
     [&b"post"[..], b"host:"].iter().any(|name| argv.name().eq_ignore_ascii_case(name))
 }
 
-/// The error for a command with too few or too many words.
+/// Returns the error message for a wrong number of arguments.
 pub fn wrong_arity_text(name: &str) -> String {
     format!("ERR wrong number of arguments for '{name}' command")
 }
@@ -567,21 +624,22 @@ fn wrong_arity(name: &str, reply: &mut Reply<'_>) {
     reply.error(&wrong_arity_text(name));
 }
 
-/// How much of an unknown command and of its arguments an error repeats.
-const REPEATED_BYTES_MAX: usize = 128;
+/// The maximum number of bytes that an error echoes from an unknown command's name, and from its
+/// arguments.
+const ECHOED_BYTES_MAX: usize = 128;
 
 fn unknown_command(argv: Argv<'_>, reply: &mut Reply<'_>) {
     let mut text = b"ERR unknown command '".to_vec();
-    text.extend_from_slice(clip(argv.name(), REPEATED_BYTES_MAX));
+    text.extend_from_slice(clip(argv.name(), ECHOED_BYTES_MAX));
     text.extend_from_slice(b"', with args beginning with: ");
     let start = text.len();
     for word in argv.from(1) {
         let repeated = text.len() - start;
-        if repeated >= REPEATED_BYTES_MAX {
+        if repeated >= ECHOED_BYTES_MAX {
             break;
         }
         text.push(b'\'');
-        text.extend_from_slice(clip(word, REPEATED_BYTES_MAX - repeated));
+        text.extend_from_slice(clip(word, ECHOED_BYTES_MAX - repeated));
         text.extend_from_slice(b"' ");
     }
     reply.error_bytes(&text);
@@ -589,23 +647,23 @@ fn unknown_command(argv: Argv<'_>, reply: &mut Reply<'_>) {
 
 fn unknown_subcommand(container: &str, name: &[u8], reply: &mut Reply<'_>) {
     let mut text = b"ERR unknown subcommand '".to_vec();
-    text.extend_from_slice(clip(name, REPEATED_BYTES_MAX));
+    text.extend_from_slice(clip(name, ECHOED_BYTES_MAX));
     let container = container.to_ascii_uppercase();
     text.extend_from_slice(format!("'. Try {container} HELP.").as_bytes());
     reply.error_bytes(&text);
 }
 
-/// Answers a subcommand that is none, or has words that it does not take, where Redis finds that
-/// out by itself rather than by its command table.
+/// Writes the error for an unknown subcommand or invalid subcommand arguments. Redis uses this
+/// wording when a handler detects the problem instead of the command table.
 fn wrong_subcommand(container: &str, name: &[u8], reply: &mut Reply<'_>) {
     let mut text = b"ERR unknown subcommand or wrong number of arguments for '".to_vec();
-    text.extend_from_slice(clip(name, REPEATED_BYTES_MAX));
+    text.extend_from_slice(clip(name, ECHOED_BYTES_MAX));
     let container = container.to_ascii_uppercase();
     text.extend_from_slice(format!("'. Try {container} HELP.").as_bytes());
     reply.error_bytes(&text);
 }
 
-/// Answers a container's `HELP`.
+/// Writes the reply to a container's `HELP` subcommand.
 fn help(container: &str, subcommands: &[Spec], reply: &mut Reply<'_>) {
     reply.array(1 + subcommands.len() * 2);
     reply.simple(&format!("{container} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"));
@@ -616,7 +674,7 @@ fn help(container: &str, subcommands: &[Spec], reply: &mut Reply<'_>) {
     }
 }
 
-/// The word's beginning as C would print it: up to `max` bytes or its first NUL.
+/// Truncates an argument to `max` bytes or at its first NUL, as C's `printf` would.
 fn clip(word: &[u8], max: usize) -> &[u8] {
     let word = &word[..word.len().min(max)];
     &word[..memchr::memchr(0, word).unwrap_or(word.len())]

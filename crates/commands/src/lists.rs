@@ -1,16 +1,19 @@
-//! Commands on lists.
+//! List commands.
 //!
-//! What takes elements out for a client is in functions of its own ([`pop_some`], [`move_one`],
-//! [`pop_first`]): commands that wait for elements do the same once there are any.
+//! The pop logic is in separate functions ([`pop_some`], [`move_one`], [`pop_first`]), which the
+//! blocking commands also call once elements are available.
 
 pub(super) mod steps;
 
 use super::reply::Reply;
 use super::spec::{
-    ANSWERS_VALUES, CommandGroup, DENYOOM, Doc, FAST, GOES_THROUGH, KEY, MOVABLE_KEYS, NO_KEYS,
-    READONLY, Spec, Split, TWO_KEYS, WRITE, counted, counted_keys, data, in_steps, reaching,
+    CommandGroup, DENYOOM, Doc, FAST, KEY, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES,
+    SCANS_VALUES, Spec, Split, TWO_KEYS, WRITE, counted, counted_keys, data, data_with_keys,
+    in_steps,
 };
-use super::{Answer, Call, CommandError, NOT_AN_INTEGER, SYNTAX, fallible, wrong_arity_text};
+use super::{
+    Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, fallible, wrong_arity_text,
+};
 use quorate_batch::Args;
 use quorate_store::list::{ListEnd, ListRef};
 use quorate_store::number::parse_int;
@@ -35,41 +38,42 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.0.0", "O(N) with N the number of elements", "Adds elements before the first of a list.", "key element [element ...]") },
     Spec { name: "rpush", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(152, fallible!(rpush), Split::Single),
         doc: doc("1.0.0", "O(N) with N the number of elements", "Adds elements after the last of a list.", "key element [element ...]") },
-    Spec { name: "lpop", arity: -2, flags: WRITE | FAST | ANSWERS_VALUES, keys: KEY, run: data(153, fallible!(lpop), Split::Single),
+    Spec { name: "lpop", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(153, fallible!(lpop), Split::Single),
         doc: doc("1.0.0", "O(N) with N the number of elements taken", "Takes the first elements out of a list.", "key [count]") },
-    Spec { name: "rpop", arity: -2, flags: WRITE | FAST | ANSWERS_VALUES, keys: KEY, run: data(154, fallible!(rpop), Split::Single),
+    Spec { name: "rpop", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(154, fallible!(rpop), Split::Single),
         doc: doc("1.0.0", "O(N) with N the number of elements taken", "Takes the last elements out of a list.", "key [count]") },
     Spec { name: "lpushx", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(155, fallible!(lpushx), Split::Single),
         doc: doc("2.2.0", "O(N) with N the number of elements", "Adds elements before the first of a list that is there.", "key element [element ...]") },
     Spec { name: "rpushx", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(156, fallible!(rpushx), Split::Single),
         doc: doc("2.2.0", "O(N) with N the number of elements", "Adds elements after the last of a list that is there.", "key element [element ...]") },
-    Spec { name: "lrange", arity: 4, flags: READONLY | ANSWERS_VALUES, keys: KEY, run: data(157, fallible!(lrange), Split::Single),
+    Spec { name: "lrange", arity: 4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(157, fallible!(lrange), Split::Single),
         doc: doc("1.0.0", "O(log(L)+N) with L the length and N the number of elements told", "Reads a range of elements of a list.", "key start stop") },
     Spec { name: "lindex", arity: 3, flags: READONLY, keys: KEY, run: data(158, fallible!(lindex), Split::Single),
         doc: doc("1.0.0", "O(log(N)) with N the length", "Reads an element of a list.", "key index") },
     Spec { name: "lset", arity: 4, flags: WRITE | DENYOOM, keys: KEY, run: data(159, fallible!(lset), Split::Single),
         doc: doc("1.0.0", "O(log(N)) with N the length", "Replaces an element of a list.", "key index element") },
-    Spec { name: "linsert", arity: 5, flags: WRITE | DENYOOM | GOES_THROUGH, keys: KEY, run: data(160, fallible!(linsert), Split::Single),
+    Spec { name: "linsert", arity: 5, flags: WRITE | DENYOOM | SCANS_VALUES, keys: KEY, run: data(160, fallible!(linsert), Split::Single),
         doc: doc("2.2.0", "O(N) with N the number of elements before the pivot", "Adds an element before or after another one of a list.", "key <BEFORE | AFTER> pivot element") },
-    Spec { name: "lrem", arity: 4, flags: WRITE | GOES_THROUGH, keys: KEY, run: data(161, fallible!(lrem), Split::Single),
+    Spec { name: "lrem", arity: 4, flags: WRITE | SCANS_VALUES, keys: KEY, run: data(161, fallible!(lrem), Split::Single),
         doc: doc("1.0.0", "O(N) with N the length", "Removes elements that equal one from a list.", "key count element") },
     Spec { name: "ltrim", arity: 4, flags: WRITE, keys: KEY, run: data(162, fallible!(ltrim), Split::Single),
         doc: doc("1.0.0", "O(log(N)) with N the length", "Removes all elements of a list outside a range.", "key start stop") },
-    Spec { name: "lpos", arity: -3, flags: READONLY | GOES_THROUGH, keys: KEY, run: data(163, fallible!(lpos), Split::Single),
+    Spec { name: "lpos", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(163, fallible!(lpos), Split::Single),
         doc: doc("6.0.6", "O(N) with N the number of elements compared", "Tells where an element is in a list.", "key element [RANK rank] [COUNT num-matches] [MAXLEN len]") },
     Spec { name: "lmove", arity: 5, flags: WRITE | DENYOOM, keys: TWO_KEYS, run: in_steps(data(164, fallible!(lmove), Split::Gather), &steps::MOVE),
         doc: doc("6.2.0", "O(1)", "Moves an element from an end of a list to an end of another, and tells it.", "source destination <LEFT | RIGHT> <LEFT | RIGHT>") },
     Spec { name: "rpoplpush", arity: 3, flags: WRITE | DENYOOM, keys: TWO_KEYS, run: in_steps(data(165, fallible!(rpoplpush), Split::Gather), &steps::POP_AND_PUSH),
         doc: doc("1.2.0", "O(1)", "Moves the last element of a list to the front of another, and tells it.", "source destination") },
-    Spec { name: "lmpop", arity: -4, flags: WRITE | MOVABLE_KEYS | ANSWERS_VALUES, keys: NO_KEYS, run: in_steps(reaching(166, fallible!(lmpop), Split::Gather, counted::<0>), &steps::POP_FIRST),
+    Spec { name: "lmpop", arity: -4, flags: WRITE | MOVABLE_KEYS | RETURNS_VALUES, keys: NO_KEYS, run: in_steps(data_with_keys(166, fallible!(lmpop), Split::Gather, counted::<0>), &steps::POP_FIRST),
         doc: doc("7.0.0", "O(N+M) with N the number of keys and M the number of elements taken", "Takes elements out of the first list that has any.", "numkeys key [key ...] <LEFT | RIGHT> [COUNT count]") },
 ];
 
-/// An element is taken for so long where the replies of operations are foreseen.
+/// The assumed size of an element in bytes, for estimating reply sizes.
 const ELEMENT_BYTES: usize = 1 << 10;
 
-/// About how many bytes of a list the operation answers with, where it holds what `values` tells.
-pub(super) fn bytes_answered(
+/// Estimates the reply size of a list operation in bytes. `values` returns the total size of its
+/// lists.
+pub(super) fn estimate_reply_bytes(
     name: &str,
     args: Args<'_>,
     values: &mut dyn FnMut() -> usize,
@@ -83,17 +87,19 @@ pub(super) fn bytes_answered(
             _ => return values(),
         },
         "lmpop" | "blmpop" => match args.len() > 3 {
-            // The last word, or one that is no number.
+            // `COUNT` is the last argument if present. Otherwise that argument is not a number, and
+            // the count is 1.
             true => number(args.len() - 1).unwrap_or(1),
             false => 1,
         },
         _ => number(1).unwrap_or(1),
     };
-    few_elements(elements, values)
+    estimate_element_bytes(elements, values)
 }
 
-/// About how many bytes so many elements have, of collections that hold what `values` tells.
-pub(super) fn few_elements(elements: i64, values: &mut dyn FnMut() -> usize) -> usize {
+/// Estimates the size of `elements` elements in bytes. For more than one element, the estimate is
+/// capped at the collections' total size, which `values` returns.
+pub(super) fn estimate_element_bytes(elements: i64, values: &mut dyn FnMut() -> usize) -> usize {
     match usize::try_from(elements).unwrap_or(0).saturating_mul(ELEMENT_BYTES) {
         few @ ..=ELEMENT_BYTES => few,
         many => many.min(values()),
@@ -101,7 +107,7 @@ pub(super) fn few_elements(elements: i64, values: &mut dyn FnMut() -> usize) -> 
 }
 
 impl Reply<'_> {
-    /// An element of a collection, as a string.
+    /// Writes a collection element as a bulk string.
     #[inline]
     pub(super) fn element(&mut self, element: Element<'_>) {
         self.bulk(&element.text());
@@ -112,26 +118,27 @@ fn integer(word: &[u8]) -> Result<i64, CommandError> {
     parse_int(word).ok_or_else(|| NOT_AN_INTEGER.into())
 }
 
-/// An integer that is at least `least`, or else the error.
+/// Parses an integer of at least `least`, or returns `error`.
 fn at_least(least: i64, word: &[u8], error: &'static str) -> Result<usize, CommandError> {
     let number = parse_int(word).filter(|&number| number >= least);
     number.and_then(|number| usize::try_from(number).ok()).ok_or_else(|| error.into())
 }
 
-/// The place of an index, which counts from the end if it is negative.
+/// Converts an index, which counts from the end if negative, to a position. Returns `None` if it is
+/// out of range.
 fn place(index: i64, len: usize) -> Option<usize> {
     let from_end = |index: i64| len.checked_sub(usize::try_from(index.unsigned_abs()).ok()?);
     let place = if index < 0 { from_end(index) } else { usize::try_from(index).ok() };
     place.filter(|&place| place < len)
 }
 
-/// The places from one index to another, as far as there are any.
+/// Converts inclusive `start` and `stop` indexes to a range of positions, clamped to the list.
 fn places(start: i64, stop: i64, len: usize) -> Range<usize> {
     let end = |index: i64| match index {
         ..0 => len.saturating_sub(usize::try_from(index.unsigned_abs()).unwrap_or(usize::MAX)),
         _ => usize::try_from(index).unwrap_or(usize::MAX).min(len),
     };
-    // An end before the first element is none.
+    // A `stop` before the first element gives an empty range.
     let stop = match stop {
         ..0 if stop.unsigned_abs() > len as u64 => 0,
         _ => (end(stop) + 1).min(len),
@@ -140,30 +147,30 @@ fn places(start: i64, stop: i64, len: usize) -> Range<usize> {
     start..stop.max(start)
 }
 
-fn llen(call: &mut Call<'_>) -> Answer {
+fn llen(call: &mut Call<'_>) -> CommandResult {
     let length = call.tables.list(call.key())?.len();
     call.reply.count(length);
     Ok(())
 }
 
-fn lpush(call: &mut Call<'_>) -> Answer {
+fn lpush(call: &mut Call<'_>) -> CommandResult {
     push(call, ListEnd::Front, true)
 }
 
-fn rpush(call: &mut Call<'_>) -> Answer {
+fn rpush(call: &mut Call<'_>) -> CommandResult {
     push(call, ListEnd::Back, true)
 }
 
-fn lpushx(call: &mut Call<'_>) -> Answer {
+fn lpushx(call: &mut Call<'_>) -> CommandResult {
     push(call, ListEnd::Front, false)
 }
 
-fn rpushx(call: &mut Call<'_>) -> Answer {
+fn rpushx(call: &mut Call<'_>) -> CommandResult {
     push(call, ListEnd::Back, false)
 }
 
-/// Adds elements, to a list that is not there only if it is to be made.
-fn push(call: &mut Call<'_>, end: ListEnd, make: bool) -> Answer {
+/// Pushes the arguments onto a list. A missing list is created only if `make` is set.
+fn push(call: &mut Call<'_>, end: ListEnd, make: bool) -> CommandResult {
     let args = call.args;
     let length = call.tables.edit_list(call.key(), |list| {
         if make || !list.is_empty() {
@@ -175,17 +182,17 @@ fn push(call: &mut Call<'_>, end: ListEnd, make: bool) -> Answer {
     Ok(())
 }
 
-fn lpop(call: &mut Call<'_>) -> Answer {
+fn lpop(call: &mut Call<'_>) -> CommandResult {
     pop(call, ListEnd::Front)
 }
 
-fn rpop(call: &mut Call<'_>) -> Answer {
+fn rpop(call: &mut Call<'_>) -> CommandResult {
     pop(call, ListEnd::Back)
 }
 
 const NEGATIVE: &str = "ERR value is out of range, must be positive";
 
-fn pop(call: &mut Call<'_>, end: ListEnd) -> Answer {
+fn pop(call: &mut Call<'_>, end: ListEnd) -> CommandResult {
     let count = match call.args.len() {
         1 => None,
         2 => Some(at_least(0, call.args.get(1), NEGATIVE)?),
@@ -201,8 +208,8 @@ fn pop(call: &mut Call<'_>, end: ListEnd) -> Answer {
     Ok(())
 }
 
-/// Takes elements out of a list and answers them: one as it is, or an array of as many as are
-/// there of a count. False: there is no list, and nothing is answered.
+/// Pops elements and writes the reply: a single element without a `count`, otherwise an array of up
+/// to `count` elements. Returns false and writes nothing if the list does not exist.
 pub(super) fn pop_some(
     call: &mut Call<'_>,
     key: KeyRef<'_>,
@@ -235,7 +242,7 @@ pub(super) fn pop_some(
     Ok(found)
 }
 
-fn lrange(call: &mut Call<'_>) -> Answer {
+fn lrange(call: &mut Call<'_>) -> CommandResult {
     let (start, stop) = (integer(call.args.get(1))?, integer(call.args.get(2))?);
     let list = call.tables.list(call.key())?;
     let places = places(start, stop, list.len());
@@ -244,7 +251,7 @@ fn lrange(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn lindex(call: &mut Call<'_>) -> Answer {
+fn lindex(call: &mut Call<'_>) -> CommandResult {
     let list = call.tables.list(call.key())?;
     if list.is_empty() {
         call.reply.nil();
@@ -258,7 +265,7 @@ fn lindex(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn lset(call: &mut Call<'_>) -> Answer {
+fn lset(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     call.tables.edit_list(call.key(), |list| {
         if list.is_empty() {
@@ -272,7 +279,7 @@ fn lset(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn linsert(call: &mut Call<'_>) -> Answer {
+fn linsert(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let behind = match args.get(1) {
         word if word.eq_ignore_ascii_case(b"before") => 0,
@@ -294,7 +301,7 @@ fn linsert(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn lrem(call: &mut Call<'_>) -> Answer {
+fn lrem(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let count = integer(args.get(1))?;
     let end = if count < 0 { ListEnd::Back } else { ListEnd::Front };
@@ -308,7 +315,7 @@ fn lrem(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn ltrim(call: &mut Call<'_>) -> Answer {
+fn ltrim(call: &mut Call<'_>) -> CommandResult {
     let (start, stop) = (integer(call.args.get(1))?, integer(call.args.get(2))?);
     call.tables.edit_list(call.key(), |list| {
         let kept = places(start, stop, list.len());
@@ -322,16 +329,17 @@ fn ltrim(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// Which of the matches `LPOS` tells.
+/// The options of `LPOS`.
 struct PosOptions {
-    /// Where it begins to look.
+    /// The end at which the search starts.
     from: ListEnd,
-    /// How many matches it passes over.
+    /// The number of matches to skip.
     skipped: usize,
-    /// How many it tells at most, as an array; none: one, as it is.
+    /// The maximum number of matches to return as an array. `None` returns a single match without
+    /// an array.
     count: Option<usize>,
-    /// How many elements it looks at.
-    looks: usize,
+    /// The maximum number of elements to compare (`MAXLEN`).
+    max_len: usize,
 }
 
 const NO_RANK: &str = "ERR RANK can't be zero: use 1 to start from the first match, 2 from the \
@@ -341,7 +349,7 @@ impl PosOptions {
     fn parse(args: Args<'_>) -> Result<PosOptions, CommandError> {
         let all = |number: usize| if number == 0 { usize::MAX } else { number };
         let mut options =
-            PosOptions { from: ListEnd::Front, skipped: 0, count: None, looks: usize::MAX };
+            PosOptions { from: ListEnd::Front, skipped: 0, count: None, max_len: usize::MAX };
         for at in (2..args.len()).step_by(2) {
             let name = args.get(at);
             let value =
@@ -350,12 +358,12 @@ impl PosOptions {
                 let rank = integer(value)?;
                 let place = rank.unsigned_abs().checked_sub(1).ok_or(NO_RANK)?;
                 options.from = if rank < 0 { ListEnd::Back } else { ListEnd::Front };
-                // Redis cannot negate the least integer, and skips nothing.
+                // Redis overflows when it negates `i64::MIN`, and then skips no matches.
                 options.skipped = if rank == i64::MIN { 0 } else { place as usize };
             } else if name.eq_ignore_ascii_case(b"count") {
                 options.count = Some(all(at_least(0, value, "ERR COUNT can't be negative")?));
             } else if name.eq_ignore_ascii_case(b"maxlen") {
-                options.looks = all(at_least(0, value, "ERR MAXLEN can't be negative")?);
+                options.max_len = all(at_least(0, value, "ERR MAXLEN can't be negative")?);
             } else {
                 return Err(SYNTAX.into());
             }
@@ -363,10 +371,10 @@ impl PosOptions {
         Ok(options)
     }
 
-    /// The places of the matches.
+    /// Returns the positions of the selected matches.
     fn matches<'a>(&self, list: ListRef<'a>, wanted: Element<'a>) -> impl Iterator<Item = usize> {
         let (from, len) = (self.from, list.len());
-        let looks = self.looks.min(len);
+        let looks = self.max_len.min(len);
         let elements = match from {
             ListEnd::Front => list.range(0..looks),
             ListEnd::Back => list.range(len - looks..len),
@@ -381,7 +389,7 @@ impl PosOptions {
     }
 }
 
-fn lpos(call: &mut Call<'_>) -> Answer {
+fn lpos(call: &mut Call<'_>) -> CommandResult {
     let options = PosOptions::parse(call.args)?;
     let wanted = Element::new(call.args.get(1));
     let mut matches = options.matches(call.tables.list(call.key())?, wanted);
@@ -398,7 +406,7 @@ fn lpos(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// The end of a list that a word names.
+/// Parses `LEFT` or `RIGHT`.
 pub(super) fn list_end(word: &[u8]) -> Result<ListEnd, CommandError> {
     match word {
         word if word.eq_ignore_ascii_case(b"left") => Ok(ListEnd::Front),
@@ -407,24 +415,24 @@ pub(super) fn list_end(word: &[u8]) -> Result<ListEnd, CommandError> {
     }
 }
 
-fn lmove(call: &mut Call<'_>) -> Answer {
+fn lmove(call: &mut Call<'_>) -> CommandResult {
     let ends = (list_end(call.args.get(2))?, list_end(call.args.get(3))?);
-    answer_move(call, ends)
+    reply_move(call, ends)
 }
 
-fn rpoplpush(call: &mut Call<'_>) -> Answer {
-    answer_move(call, (ListEnd::Back, ListEnd::Front))
+fn rpoplpush(call: &mut Call<'_>) -> CommandResult {
+    reply_move(call, (ListEnd::Back, ListEnd::Front))
 }
 
-fn answer_move(call: &mut Call<'_>, ends: (ListEnd, ListEnd)) -> Answer {
+fn reply_move(call: &mut Call<'_>, ends: (ListEnd, ListEnd)) -> CommandResult {
     if !move_one(call, ends)? {
         call.reply.nil();
     }
     Ok(())
 }
 
-/// Moves an element from an end of the list under the first key to an end of that under the second,
-/// and answers it. False: there is none, and nothing is answered.
+/// Moves an element from the list at the first key to the list at the second, and replies with the
+/// element. Returns false and writes nothing if the source is empty.
 pub(super) fn move_one(
     call: &mut Call<'_>,
     (from, to): (ListEnd, ListEnd),
@@ -433,7 +441,7 @@ pub(super) fn move_one(
     if call.tables.list(source)?.is_empty() {
         return Ok(false);
     }
-    // Nothing is taken out if it has nowhere to go.
+    // Check the destination's type before popping, so that an error loses no element.
     call.tables.list(destination)?;
     let Some(element) = call.tables.edit_list(source, |list| list.pop(from))? else {
         return Ok(false);
@@ -443,16 +451,16 @@ pub(super) fn move_one(
     Ok(true)
 }
 
-/// What `LMPOP` takes, told by its words from `numkeys` on.
+/// The parsed options of `LMPOP` and `BLMPOP`.
 pub(super) struct MultiPop {
-    /// The end of the list.
+    /// The end to pop from.
     pub(super) end: ListEnd,
-    /// How many elements at most.
+    /// The maximum number of elements to pop.
     pub(super) count: usize,
 }
 
 impl MultiPop {
-    /// Reads the words from the one at `at` on: `numkeys key [key ...] <LEFT | RIGHT> [COUNT count]`.
+    /// Parses `numkeys key [key ...] <LEFT | RIGHT> [COUNT count]`, starting at index `at`.
     pub(super) fn parse(args: Args<'_>, at: usize) -> Result<MultiPop, CommandError> {
         let keys = at_least(1, args.get(at), "ERR numkeys should be greater than 0")?;
         let after = at.saturating_add(keys).saturating_add(1);
@@ -471,7 +479,7 @@ impl MultiPop {
     }
 }
 
-fn lmpop(call: &mut Call<'_>) -> Answer {
+fn lmpop(call: &mut Call<'_>) -> CommandResult {
     let pop = MultiPop::parse(call.args, 0)?;
     if !pop_first(call, counted_keys(call.args, 0), pop)? {
         call.reply.nil_array();
@@ -479,8 +487,8 @@ fn lmpop(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// Takes elements out of the first list that has any, of those whose keys are the words at `keys`, and
-/// answers its key and them. False: there is none, and nothing is answered.
+/// Pops from the first non-empty list among the arguments at `keys`, and replies with its key and
+/// the elements. Returns false and writes nothing if all lists are empty.
 pub(super) fn pop_first(
     call: &mut Call<'_>,
     keys: Range<usize>,

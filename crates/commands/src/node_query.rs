@@ -1,141 +1,144 @@
-//! Node queries: what a session asks of its whole node.
+//! Queries that a session sends to all worker threads of its node.
 //!
-//! A node's clients live on several arbiters, each of which knows its own. A command about all of
-//! them (`CLIENT LIST`, `SLOWLOG GET`, `CONFIG SET` …) makes a [`NodeQuery`]; the session puts its
-//! [`Question`] to every arbiter, and [`Show`] makes one reply of what they tell. No arbiter waits
-//! for another, and nothing is shared between them.
+//! Each worker thread knows only its own clients. A node-wide command such as `CLIENT LIST`,
+//! `SLOWLOG GET` or `CONFIG SET` therefore returns a [`NodeQuery`]. The session sends the
+//! [`WorkerRequest`] to every worker, and [`NodeReplyFormat`] merges the responses into one reply. Workers share no
+//! state and never wait for each other.
 
 use super::argv::{Argv, ArgvBuf};
 use super::client::ClientInfo;
-use super::facts::Facts;
-use super::latency::{self, Slow, Spike};
+use super::latency::{self, SlowLogEntry, Spike};
 use super::reply::Reply;
+use super::stats::NodeStats;
 use quorate_base::ids::{Millis, NodeId, PartitionId};
 
-/// What a command asks of its node.
+/// A command's request to its node.
 #[derive(Clone, Debug)]
 pub enum NodeQuery {
-    /// Ask every arbiter, and show what they tell.
-    Ask(Question, Show),
-    /// Have the node's figures taken now, and show them.
-    Look(LookFn, ArgvBuf),
-    /// Every command of the node's clients, from now on.
+    /// Sends a request to every worker thread, and merges the responses into the reply.
+    Broadcast(WorkerRequest, NodeReplyFormat),
+    /// Collects fresh node statistics, then passes them to the function with the command's
+    /// arguments.
+    Collect(StatsFn, ArgvBuf),
+    /// Starts streaming every command of the node's clients to this connection.
     Monitor,
-    /// Nothing, for so many milliseconds: to try out what slowness does.
+    /// Sleeps for this many milliseconds, to simulate a slow command.
     Sleep(u64),
 }
 
-/// Shows figures that have just been taken; the request comes with them.
-pub type LookFn = fn(&Facts, Argv<'_>, &mut Reply<'_>);
+/// A function that writes a reply from freshly collected statistics and the command's arguments.
+pub type StatsFn = fn(&NodeStats, Argv<'_>, &mut Reply<'_>);
 
-/// What an arbiter is asked.
+/// A request to one worker thread.
 #[derive(Clone, Debug)]
-pub enum Question {
-    /// Who is connected?
+pub enum WorkerRequest {
+    /// Lists the connected clients.
     Clients,
-    /// Close these connections.
-    Kill(Selection),
-    /// Have a client wait no more for data.
+    /// Closes the connections that match the filter.
+    Kill(ClientFilter),
+    /// Unblocks a client that is waiting for data.
     Unblock {
-        /// Its id.
+        /// The client's ID.
         client: u64,
-        /// It is answered with an error, not as if its time had come.
+        /// Whether the client receives an error instead of a timeout reply.
         by_error: bool,
     },
-    /// Hold back commands (or only those that may write) until then.
+    /// Pauses all commands, or only those that may write, until a deadline.
     Pause {
-        /// The end of it.
+        /// The end of the pause.
         until: Millis,
-        /// Whether commands that only read go on.
+        /// Whether read-only commands continue to run.
         writes_only: bool,
     },
-    /// Hold back nothing any more.
+    /// Ends a pause.
     Unpause,
-    /// What was slow?
-    Slow,
-    /// Forget it.
-    ForgetSlow,
-    /// What was slower than the latency monitor's threshold?
+    /// Returns the slow log.
+    SlowLog,
+    /// Clears the slow log.
+    ResetSlowLog,
+    /// Returns the latency monitor's samples.
     Spikes,
-    /// Forget it, for these events, or for all when none is named.
-    ForgetSpikes(Vec<Vec<u8>>),
-    /// Take over these settings.
+    /// Clears the latency samples of these events, or of all events if the list is empty.
+    ResetSpikes(Vec<Vec<u8>>),
+    /// Applies these settings.
     Configure(Vec<(&'static str, String)>),
-    /// Count from zero again.
-    ForgetCounts,
-    /// Remove expired keys by themselves, or only when they are met.
-    Expire(bool),
-    /// From now on this node is to lead the partition; the present leader hands over.
-    Lead(PartitionId, NodeId),
-    /// Make a snapshot of every partition held.
+    /// Resets the statistics counters.
+    ResetCounters,
+    /// Enables or disables active expiry. Without it, an expired key is removed only on access.
+    SetActiveExpiry(bool),
+    /// Makes the node the partition's preferred leader. The current leader transfers leadership to
+    /// it.
+    SetLeader(PartitionId, NodeId),
+    /// Takes a snapshot of every local partition.
     Snapshot,
 }
 
-/// What an arbiter tells.
+/// A worker thread's response.
 #[derive(Clone, Debug)]
-pub enum NodeAnswer {
-    /// Its clients.
+pub enum WorkerResponse {
+    /// The worker's clients.
     Clients(Vec<ClientInfo>),
-    /// How many it concerned.
+    /// The number of clients or events affected.
     Count(u64),
-    /// Its slow log.
-    Slow(Vec<Slow>),
-    /// Its events: name, samples, the greatest ever.
+    /// The worker's slow log.
+    SlowLog(Vec<SlowLogEntry>),
+    /// The worker's latency events, each with its name, samples and all-time maximum in
+    /// milliseconds.
     Spikes(Vec<(&'static str, Vec<Spike>, u64)>),
-    /// It is done.
+    /// An acknowledgement without data.
     Done,
 }
 
-/// How the tellings become a reply.
+/// The rule for turning the workers' responses into one reply.
 #[derive(Clone, Debug)]
-pub enum Show {
+pub enum NodeReplyFormat {
     /// `OK`.
     Ok,
-    /// The number of all that it concerned.
+    /// The sum of the workers' counts.
     Sum,
-    /// `OK`, or an error when it concerned no client.
+    /// `OK`, or an error if no client matched.
     Killed,
-    /// A line for each of these clients.
-    Clients(Selection),
-    /// The newest entries of the slow log.
-    Slow(usize),
-    /// How many entries the slow log has.
-    SlowLen,
+    /// One line for each client that matches the filter.
+    Clients(ClientFilter),
+    /// The newest slow log entries, up to this many.
+    SlowLog(usize),
+    /// The length of the slow log.
+    SlowLogLen,
     /// The newest sample of each event.
     Latest,
     /// All samples of an event.
     History(Vec<u8>),
-    /// A picture of an event's samples.
+    /// A text graph of an event's samples.
     Graph(Vec<u8>),
-    /// What to make of the samples, in words.
+    /// A human-readable report on the samples.
     Doctor,
 }
 
-/// Which clients a command means: those that every given condition admits.
+/// A filter for clients. A client matches if it meets every condition that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Selection {
-    /// Their ids, sorted.
+pub struct ClientFilter {
+    /// The client IDs, sorted.
     pub ids: Option<Vec<u64>>,
-    /// The client's end.
+    /// The client's remote address.
     pub address: Option<Vec<u8>>,
-    /// The node's end.
+    /// The node's local address for the connection.
     pub local_address: Option<Vec<u8>>,
-    /// Their user.
+    /// The authenticated user.
     pub user: Option<Vec<u8>>,
-    /// Only clients of this type.
+    /// The client type.
     pub of_type: Option<ClientType>,
-    /// Not this one.
-    pub but: Option<u64>,
+    /// A client ID to exclude.
+    pub except: Option<u64>,
 }
 
-/// The type of a client, as `CLIENT LIST` and `CLIENT KILL` have it.
+/// A client type, as used by `CLIENT LIST` and `CLIENT KILL`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientType {
-    /// It subscribes to nothing.
+    /// A client without subscriptions.
     Normal,
-    /// It subscribes to something.
+    /// A client with at least one subscription.
     PubSub,
-    /// Another server: there is none.
+    /// A Redis master or replica link. No client ever has this type.
     Replica,
 }
 
@@ -144,7 +147,7 @@ impl ClientType {
         if info.topics.any() { ClientType::PubSub } else { ClientType::Normal }
     }
 
-    /// The type that a word names.
+    /// Parses a type name, ignoring case.
     pub fn named(word: &[u8]) -> Option<ClientType> {
         match word.to_ascii_lowercase().as_slice() {
             b"normal" => Some(ClientType::Normal),
@@ -155,9 +158,9 @@ impl ClientType {
     }
 }
 
-impl Selection {
-    /// Whether a client is meant.
-    pub fn takes(&self, info: &ClientInfo) -> bool {
+impl ClientFilter {
+    /// Returns whether the client matches the filter.
+    pub fn matches(&self, info: &ClientInfo) -> bool {
         let is = |wanted: &Option<Vec<u8>>, have: &str| {
             wanted.as_ref().is_none_or(|wanted| wanted == have.as_bytes())
         };
@@ -166,50 +169,54 @@ impl Selection {
             && is(&self.address, &info.address)
             && is(&self.local_address, &info.local_address)
             && self.user.as_ref().is_none_or(|user| **user == *info.user)
-            && self.but != Some(info.id)
+            && self.except != Some(info.id)
     }
 }
 
-impl Show {
-    /// Makes the reply.
+impl NodeReplyFormat {
+    /// Merges the workers' responses and writes the reply. `slow_max` is the node's slow log
+    /// capacity.
     pub fn reply(
         &self,
-        told: Vec<NodeAnswer>,
+        responses: Vec<WorkerResponse>,
         now: Millis,
         slow_max: usize,
         reply: &mut Reply<'_>,
     ) {
         let (mut clients, mut slow, mut count) = (Vec::new(), Vec::new(), 0);
-        let mut events = latency::Events::default();
-        for told in told {
-            match told {
-                NodeAnswer::Clients(more) => clients.extend(more),
-                NodeAnswer::Slow(more) => slow.extend(more),
-                NodeAnswer::Count(more) => count += more,
-                NodeAnswer::Spikes(more) => events.merge(more),
-                NodeAnswer::Done => {}
+        let mut events = latency::LatencyEvents::default();
+        for responses in responses {
+            match responses {
+                WorkerResponse::Clients(more) => clients.extend(more),
+                WorkerResponse::SlowLog(more) => slow.extend(more),
+                WorkerResponse::Count(more) => count += more,
+                WorkerResponse::Spikes(more) => events.merge(more),
+                WorkerResponse::Done => {}
             }
         }
         clients.sort_unstable_by_key(|info: &ClientInfo| info.id);
-        // The newest first. Each arbiter keeps as many as the node may: together they are more.
-        slow.sort_unstable_by_key(|entry: &Slow| std::cmp::Reverse(entry.id));
+        // Sort newest first. Each worker retains up to the node's limit, so the merged log must be
+        // truncated.
+        slow.sort_unstable_by_key(|entry: &SlowLogEntry| std::cmp::Reverse(entry.id));
         slow.truncate(slow_max);
         match self {
-            Show::Ok => reply.ok(),
-            Show::Sum => reply.int(count as i64),
-            Show::Killed if count > 0 => reply.ok(),
-            Show::Killed => reply.error("ERR No such client"),
-            Show::Clients(selection) => {
-                let listed = clients.iter().filter(|info| selection.takes(info));
+            NodeReplyFormat::Ok => reply.ok(),
+            NodeReplyFormat::Sum => reply.int(count as i64),
+            NodeReplyFormat::Killed if count > 0 => reply.ok(),
+            NodeReplyFormat::Killed => reply.error("ERR No such client"),
+            NodeReplyFormat::Clients(selection) => {
+                let listed = clients.iter().filter(|info| selection.matches(info));
                 let list: String = listed.map(|info| info.describe(now)).collect();
                 reply.verbatim("txt", list.as_bytes());
             }
-            Show::Slow(max) => latency::show_slow(&slow[..slow.len().min(*max)], reply),
-            Show::SlowLen => reply.count(slow.len()),
-            Show::Latest => events.latest(reply),
-            Show::History(event) => events.history(event, reply),
-            Show::Graph(event) => events.graph(event, now, reply),
-            Show::Doctor => events.doctor(reply),
+            NodeReplyFormat::SlowLog(max) => {
+                latency::write_slow_log(&slow[..slow.len().min(*max)], reply)
+            }
+            NodeReplyFormat::SlowLogLen => reply.count(slow.len()),
+            NodeReplyFormat::Latest => events.latest(reply),
+            NodeReplyFormat::History(event) => events.history(event, reply),
+            NodeReplyFormat::Graph(event) => events.graph(event, now, reply),
+            NodeReplyFormat::Doctor => events.doctor(reply),
         }
     }
 }

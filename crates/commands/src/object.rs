@@ -1,13 +1,13 @@
-//! `OBJECT`: how a value is held.
+//! `OBJECT`: reports a value's encoding, idle time and reference count.
 
 use super::Call;
 use super::argv::Argv;
-use super::client::{Client, Then};
-use super::facts::Facts;
+use super::client::{Client, SessionAction};
 use super::reply::Reply;
 use super::spec::{
     CommandGroup, Doc, Keys, LOADING, NO_KEYS, READONLY, Run, STALE, Spec, Split, data,
 };
+use super::stats::NodeStats;
 use quorate_store::large::Large;
 use quorate_store::number::parse_int;
 use quorate_store::tables::Encoding;
@@ -17,8 +17,8 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
     Doc { group: CommandGroup::Generic, since, complexity: "O(1)", summary, syntax }
 }
 
-/// The key is the word behind the subcommand.
-const BEHIND_SUBCOMMAND: Keys = Keys { first: 2, last: 2, step: 1 };
+/// One key, which follows the subcommand.
+const KEY_AFTER_SUBCOMMAND: Keys = Keys { first: 2, last: 2, step: 1 };
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
@@ -28,22 +28,23 @@ pub(super) const COMMANDS: &[Spec] = &[
 
 #[rustfmt::skip]
 const OBJECT: &[Spec] = &[
-    Spec { name: "encoding", arity: 3, flags: READONLY, keys: BEHIND_SUBCOMMAND, run: data(62, encoding, Split::Single),
+    Spec { name: "encoding", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(62, encoding, Split::Single),
         doc: doc("2.2.3", "Tells what a value would be encoded as by Redis.", "key") },
-    Spec { name: "freq", arity: 3, flags: READONLY, keys: BEHIND_SUBCOMMAND, run: data(63, freq, Split::Single),
+    Spec { name: "freq", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(63, freq, Split::Single),
         doc: doc("4.0.0", "Tells how often a key is used, which is not counted.", "key") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("6.2.0", "Lists the subcommands.", "") },
-    Spec { name: "idletime", arity: 3, flags: READONLY, keys: BEHIND_SUBCOMMAND, run: data(64, idletime, Split::Single),
+    Spec { name: "idletime", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(64, idletime, Split::Single),
         doc: doc("2.2.3", "Tells how many seconds ago a key was last used.", "key") },
-    Spec { name: "refcount", arity: 3, flags: READONLY, keys: BEHIND_SUBCOMMAND, run: data(65, refcount, Split::Single),
+    Spec { name: "refcount", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(65, refcount, Split::Single),
         doc: doc("2.2.3", "Tells how many keys would share a value in Redis.", "key") },
 ];
 
-/// The longest string that Redis puts into one allocation with its header.
+/// The maximum length of a string that Redis allocates together with its header (`embstr`).
 pub(crate) const EMBEDDED_BYTES_MAX: usize = 44;
 
-/// Redis's names for its ways to hold a string, by what the string looks like and how it was made.
+/// Replies with Redis's name for the value's encoding. For a string, the name depends on the
+/// content and on how it was written.
 fn encoding(call: &mut Call<'_>) {
     let Some(item) = call.tables.peek(call.table, call.hash, call.args.get(1)) else {
         return call.reply.nil();
@@ -65,7 +66,8 @@ fn encoding(call: &mut Call<'_>) {
     call.reply.bulk(name);
 }
 
-/// Integers below this are shared by all keys in Redis, which tells of endless references.
+/// Redis shares non-negative integers below this bound among all keys, and reports `i32::MAX`
+/// references for them.
 const SHARED_INTEGERS: i64 = 10_000;
 
 fn refcount(call: &mut Call<'_>) {
@@ -85,7 +87,7 @@ fn refcount(call: &mut Call<'_>) {
 fn idletime(call: &mut Call<'_>) {
     let seconds = (call.now.0 / 1000) as u32;
     match call.tables.peek(call.table, call.hash, call.args.get(1)) {
-        Some(item) => call.reply.int(i64::from(seconds.saturating_sub(item.used()))),
+        Some(item) => call.reply.int(i64::from(seconds.saturating_sub(item.last_access()))),
         None => call.reply.nil(),
     }
 }
@@ -101,7 +103,7 @@ fn freq(call: &mut Call<'_>) {
     }
 }
 
-/// Redis's own words: clients compare them.
+/// Redis's help text, verbatim because clients compare it.
 const HELP: [&str; 13] = [
     "OBJECT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "ENCODING <key>",
@@ -118,10 +120,10 @@ const HELP: [&str; 13] = [
     "    <key>.",
 ];
 
-fn help(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     reply.array(HELP.len() + 2);
     HELP.iter().for_each(|line| reply.simple(line));
     reply.simple("HELP");
     reply.simple("    Prints this help.");
-    Then::Continue
+    SessionAction::Continue
 }

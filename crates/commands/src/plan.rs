@@ -1,10 +1,12 @@
-//! From a command to the partitions that serve it, and from their replies back to one.
+//! Routes a command to the partitions that run it, and merges their replies.
 //!
-//! Most commands have one key and go to its partition as they are ([`route_one`]). Those whose
-//! keys happen to lie in one partition do too. The others are cut up as their row's
-//! [`Split`] says: an operation a key, so that each partition runs its own in the command's order
-//! (`MSET a 1 a 2` leaves 2, `DEL a a` counts 1), and a [`PieceLayout`] that remembers where each reply
-//! belongs.
+//! Most commands have one key and go unchanged to its partition ([`route_one`]). So do commands
+//! whose keys all happen to be in one partition. Other commands are divided according to their
+//! [`Split`].
+//!
+//! A per-key split creates one operation per key, and each partition runs its operations in
+//! argument order. `MSET a 1 a 2` therefore leaves 2, and `DEL a a` counts 1. A [`ReplyLayout`]
+//! records where each operation's reply belongs in the final reply.
 
 use super::Redis;
 use super::acl::AclCommand;
@@ -15,76 +17,79 @@ use super::eventual;
 use super::pubsub::PubSubCall;
 use super::rename;
 use super::reply::Reply;
-use super::scan::Walk;
+use super::scan::ClusterScan;
 use super::scripts::ScriptCommand;
 use super::sort;
-use super::spec::{BLOCKING, Data, Merge, NodeFn, Over, Run, SessionFn, Spec, Split};
-use super::streams::read::StreamsAsked;
+use super::spec::{BLOCKING, Data, Merge, NodeFn, Run, SessionFn, Spec, Split, TableScope};
+use super::streams::read::XreadRequest;
 use quorate_base::ids::{PartitionId, Slot, TableIndex};
-use quorate_batch::machine::Machine;
+use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, OpHead, Replies};
-use quorate_cluster::slots::{Atlas, Partitions};
+use quorate_cluster::slots::{Partitions, SlotMap};
 use quorate_store::number::parse_int;
 use quorate_store::tables::Access;
 use quorate_store::tables::KeyHasher;
-use quorate_txn::protocol::{Claim, Granule, Mode, Share, Work};
+use quorate_txn::protocol::{LockKey, LockRequest, Mode, TxnPart, TxnRequest};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
-/// Where a command is asked: what turns its keys into places.
+/// The state needed to route a connection's commands to partitions.
 #[derive(Clone, Copy)]
-pub struct Placing<'a> {
-    /// Which partition holds a table's key.
-    pub atlas: &'a Atlas,
-    /// The placing hash inside it.
+pub struct RoutingContext<'a> {
+    /// The map from a table's keys to partitions.
+    pub slot_map: &'a SlotMap,
+    /// The hasher that locates a key within a partition.
     pub hasher: KeyHasher,
-    /// The table the connection works on.
+    /// The connection's selected table.
     pub table: TableIndex,
-    /// Whether the connection speaks RESP3.
+    /// Whether the connection uses RESP3.
     pub resp3: bool,
-    /// The longest key.
+    /// The maximum key length in bytes.
     pub key_bytes_max: usize,
 }
 
-/// How a command is served.
+/// The execution plan of a command.
 #[derive(Debug)]
 pub enum Plan {
-    /// By the session itself.
+    /// The session runs the command itself.
     Session(SessionFn),
-    /// By the session, which asks the other arbiters of its node.
+    /// The session queries all worker threads of the node.
     Node(NodeFn),
-    /// By the session, with the exchange of its arbiter.
+    /// The session uses the subscription table of its worker thread.
     PubSub(PubSubCall),
-    /// By the session, which finds scripts and has them run.
+    /// The session looks up scripts and dispatches them.
     Script(ScriptCommand),
-    /// By the session, with the users of the cluster.
+    /// The session uses the cluster's ACL users.
     Acl(AclCommand),
-    /// By one partition: the command as it is, its arguments as the operation's.
+    /// One partition runs the command as a single operation, with unchanged arguments.
     One(OpHead),
-    /// By several partitions at one moment: a transaction.
-    Spread {
-        /// What the Coordinator is asked.
-        work: Work,
-        /// How its replies become one.
-        layout: PieceLayout,
+    /// Several partitions run the command atomically, as a transaction.
+    MultiPartition {
+        /// The request for the Coordinator.
+        work: TxnRequest,
+        /// The layout for merging the replies.
+        layout: ReplyLayout,
     },
-    /// By several partitions, each at its own moment.
-    Each {
-        /// A batch a partition, in the order of partitions.
+    /// Several partitions run their parts independently, without atomicity.
+    FanOut {
+        /// One batch per partition, in partition order.
         batches: Vec<(PartitionId, Batch)>,
-        /// How their replies become one.
-        layout: PieceLayout,
+        /// The layout for merging the replies.
+        layout: ReplyLayout,
     },
-    /// By one partition after the other, in steps of bounded work.
-    Walk(Walk),
-    /// Not at all.
-    Refused(String),
+    /// The partitions are scanned in turn, in steps of bounded work.
+    Scan(ClusterScan),
+    /// The command is rejected with this error.
+    Rejected(String),
 }
 
-/// The operation of a command with one key; nothing if it has none, several, or one that is too
-/// long: then [`plan`] knows. The usual case, so it costs two hashes and no allocation.
+/// Returns the operation header for a single-key command. This is the common case, and costs two
+/// hashes and no allocation.
+///
+/// Returns `None` for other commands and for a key that is too long. The caller then falls back to
+/// [`plan`].
 #[inline(always)]
-pub fn route_one(spec: &Spec, argv: Argv<'_>, place: &Placing<'_>) -> Option<OpHead> {
+pub fn route_one(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Option<OpHead> {
     let Run::Data(data) = &spec.run else { return None };
     if data.split != Split::Single {
         return None;
@@ -93,7 +98,7 @@ pub fn route_one(spec: &Spec, argv: Argv<'_>, place: &Placing<'_>) -> Option<OpH
     (key.len() <= place.key_bytes_max).then(|| place.head(data, key))
 }
 
-impl Placing<'_> {
+impl RoutingContext<'_> {
     #[inline(always)]
     pub(super) fn head(&self, data: &Data, key: &[u8]) -> OpHead {
         OpHead {
@@ -105,12 +110,13 @@ impl Placing<'_> {
         }
     }
 
-    /// The head of a command's operation, which goes where its first key lies.
+    /// Returns the operation header for a command, addressed to the partition of its first key.
     pub(super) fn head_of(&self, spec: &Spec, data: &Data, argv: Argv<'_>) -> OpHead {
         if spec.keys.first > 0 {
             return self.head(data, argv.get(spec.keys.first as usize));
         }
-        // Which words are keys depends on others. Where none is, any partition says what is wrong.
+        // The key positions depend on other arguments. If there are no keys, any partition can
+        // report the error.
         let mut probe = Batch::new();
         probe.push(self.head(data, b""), argv.from(1));
         let mut first = None;
@@ -120,15 +126,15 @@ impl Placing<'_> {
         first.unwrap_or_else(|| self.head(data, b""))
     }
 
-    /// The partition that holds a key of the table.
+    /// Returns the partition that holds a key of the selected table.
     #[inline]
     pub(super) fn partition_of(&self, key: &[u8]) -> PartitionId {
-        self.atlas.partition_of_key(self.table, key)
+        self.slot_map.partition_of_key(self.table, key)
     }
 
-    /// The partitions that the table lies in.
+    /// Returns the partitions of the selected table.
     pub(super) fn partitions(&self) -> Partitions {
-        self.atlas.partitions_of(self.table)
+        self.slot_map.partitions_of(self.table)
     }
 
     fn head_without_keys(&self, data: &Data, partition: PartitionId) -> OpHead {
@@ -136,10 +142,10 @@ impl Placing<'_> {
     }
 }
 
-/// How a command is served whose number of words its arity admits.
-pub fn plan(spec: &Spec, argv: Argv<'_>, place: &Placing<'_>) -> Plan {
-    if !spec.pairs_up(argv.len()) {
-        return Plan::Refused(super::wrong_arity_text(spec.name));
+/// Returns the execution plan for a command. The caller must have checked the arity.
+pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
+    if !spec.has_complete_pairs(argv.len()) {
+        return Plan::Rejected(super::wrong_arity_text(spec.name));
     }
     let Some(data) = &spec.data() else {
         return match (&spec.run, spec.session()) {
@@ -148,17 +154,17 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &Placing<'_>) -> Plan {
             (Run::Script(command), _) => Plan::Script(*command),
             (Run::Acl(command), _) => Plan::Acl(*command),
             (_, Some(run)) => Plan::Session(run),
-            (_, None) => Plan::Refused("ERR syntax error".into()),
+            (_, None) => Plan::Rejected("ERR syntax error".into()),
         };
     };
-    let is_eventual = place.atlas.is_eventual(place.table);
-    let has_keys = spec.keys.first > 0 || data.reach.is_some();
-    let swaps = matches!(data.split, Split::Everywhere { over: Over::Two, .. });
-    let eventual = |table| place.atlas.is_eventual(table);
+    let is_eventual = place.slot_map.is_eventual(place.table);
+    let has_keys = spec.keys.first > 0 || data.visit_keys.is_some();
+    let swaps = matches!(data.split, Split::AllPartitions { over: TableScope::Two, .. });
+    let eventual = |table| place.slot_map.is_eventual(table);
     if is_eventual && spec.name == "flushdb"
         || swaps && rename::swapped(argv).is_some_and(|(one, two)| eventual(one) || eventual(two))
     {
-        return Plan::Refused(format!(
+        return Plan::Rejected(format!(
             "ERR {} cannot be had of tables of mode eventual: no moment is the same for all copies",
             spec.name.to_uppercase()
         ));
@@ -167,11 +173,11 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &Placing<'_>) -> Plan {
         && has_keys
         && let Some(why) = eventual::refusal(spec, argv.from(1))
     {
-        return Plan::Refused(why);
+        return Plan::Rejected(why);
     }
-    if data.reach.is_some() && reaches_eventual(data, argv, place) {
+    if data.visit_keys.is_some() && touches_eventual_table(data, argv, place) {
         let name = spec.name.to_uppercase();
-        return Plan::Refused(format!(
+        return Plan::Rejected(format!(
             "ERR {name} cannot be had between tables of mode eventual and others"
         ));
     }
@@ -180,48 +186,50 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &Placing<'_>) -> Plan {
         return key_too_long(place);
     }
     match data.split {
-        Split::Everywhere { over, merge, locked } => {
+        Split::AllPartitions { over, merge, locked } => {
             let partitions = match over {
-                Over::Table => place.partitions(),
-                Over::AllTables => place.atlas.all(),
-                Over::AllButSkipped => {
+                TableScope::Table => place.partitions(),
+                TableScope::AllTables => place.slot_map.all(),
+                TableScope::AllButSkipped => {
                     let partitions = match cluster::skipped_tables(argv.from(3)) {
-                        Ok(skipped) => place.atlas.all_except(skipped),
-                        Err(error) => return Plan::Refused(error.into()),
+                        Ok(skipped) => place.slot_map.all_except(skipped),
+                        Err(error) => return Plan::Rejected(error.into()),
                     };
-                    return everywhere(spec, data, merge, locked, partitions, argv, place);
+                    return all_partitions(spec, data, merge, locked, partitions, argv, place);
                 }
-                Over::Two => match rename::swapped(argv) {
-                    Some((one, other)) if !place.atlas.lie_together(one, other) => {
-                        return Plan::Refused(format!(
+                TableScope::Two => match rename::swapped(argv) {
+                    Some((one, other)) if !place.slot_map.share_partitions(one, other) => {
+                        return Plan::Rejected(format!(
                             "ERR tables {one} and {other} are of different storage classes and \
                              cannot be swapped: every key would have to move to another partition"
                         ));
                     }
-                    Some((one, _)) => place.atlas.partitions_of(one),
-                    // The partition that is asked tells.
+                    Some((one, _)) => place.slot_map.partitions_of(one),
+                    // The table numbers are invalid. The partitions report the error.
                     None => place.partitions(),
                 },
             };
-            return everywhere(spec, data, merge, locked, partitions.iter(), argv, place);
+            return all_partitions(spec, data, merge, locked, partitions.iter(), argv, place);
         }
-        Split::Scan | Split::Walk => return Plan::Walk(Walk::new(data.code, argv, place)),
+        Split::Scan | Split::Iterate => {
+            return Plan::Scan(ClusterScan::new(data.code, argv, place));
+        }
         Split::Slot => {
             return match parse_int(argv.get(2)) {
                 Some(slot @ 0..16384) => {
-                    let partition = place.atlas.partition_of(place.table, Slot(slot as u16));
+                    let partition = place.slot_map.partition_of(place.table, Slot(slot as u16));
                     Plan::One(place.head_without_keys(data, partition))
                 }
-                Some(_) => Plan::Refused("ERR Invalid slot".into()),
-                None => Plan::Refused(super::NOT_AN_INTEGER.into()),
+                Some(_) => Plan::Rejected("ERR Invalid slot".into()),
+                None => Plan::Rejected(super::NOT_AN_INTEGER.into()),
             };
         }
         Split::Partition => {
-            let all = place.atlas.all();
+            let all = place.slot_map.all();
             let number = parse_int(argv.get(2)).and_then(|number| u16::try_from(number).ok());
             return match number.map(PartitionId).filter(|partition| all.contains(*partition)) {
                 Some(partition) => Plan::One(place.head_without_keys(data, partition)),
-                None => Plan::Refused(format!(
+                None => Plan::Rejected(format!(
                     "ERR there is no such partition: they are 0 to {}",
                     all.last()
                 )),
@@ -230,7 +238,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &Placing<'_>) -> Plan {
         Split::Streams => return streams(spec, data, argv, place),
         Split::Single | Split::PerKey(_) | Split::Gather => {}
     }
-    if data.reach.is_some() {
+    if data.visit_keys.is_some() {
         return gather(spec, data, argv, place);
     }
     let mut partitions = spec.keys.positions(argv.len()).map(|at| place.partition_of(argv.get(at)));
@@ -244,17 +252,18 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &Placing<'_>) -> Plan {
     }
 }
 
-/// Whether the command names keys of an eventual table beside those of its own.
-fn reaches_eventual(data: &Data, argv: Argv<'_>, place: &Placing<'_>) -> bool {
+/// Returns whether any of the command's keys, including a destination in another table, is in an
+/// eventual table.
+fn touches_eventual_table(data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) -> bool {
     let mut probe = Batch::new();
     probe.push(place.head_without_keys(data, PartitionId(0)), argv.from(1));
     let mut reaches = false;
-    Redis::keys(&probe.op(0), &mut |table, _| reaches |= place.atlas.is_eventual(table));
+    Redis::keys(&probe.op(0), &mut |table, _| reaches |= place.slot_map.is_eventual(table));
     reaches
 }
 
-fn key_too_long(place: &Placing<'_>) -> Plan {
-    Plan::Refused(format!("ERR key is longer than {} bytes", place.key_bytes_max))
+fn key_too_long(place: &RoutingContext<'_>) -> Plan {
+    Plan::Rejected(format!("ERR key is longer than {} bytes", place.key_bytes_max))
 }
 
 fn mode(spec: &Spec) -> Mode {
@@ -264,14 +273,14 @@ fn mode(spec: &Spec) -> Mode {
     }
 }
 
-fn everywhere(
+fn all_partitions(
     spec: &Spec,
     data: &Data,
     merge: Merge,
     locked: bool,
     partitions: impl Iterator<Item = PartitionId>,
     argv: Argv<'_>,
-    place: &Placing<'_>,
+    place: &RoutingContext<'_>,
 ) -> Plan {
     let batches: Vec<(PartitionId, Batch)> = partitions
         .map(|partition| {
@@ -283,18 +292,29 @@ fn everywhere(
     if let [(partition, _)] = batches[..] {
         return Plan::One(place.head_without_keys(data, partition));
     }
-    let ops = (0..batches.len() as u32).map(|share| Piece { share, op: 0 }).collect();
-    let layout = PieceLayout { merge, pieces: ops };
+    let ops = (0..batches.len() as u32).map(|part| ReplyPiece { part, op: 0 }).collect();
+    let layout = ReplyLayout { merge, pieces: ops };
     if !locked {
-        return Plan::Each { batches, layout };
+        return Plan::FanOut { batches, layout };
     }
-    let shares =
-        batches.into_iter().map(|(partition, batch)| (partition, Share::from(batch))).collect();
-    let work = Work { mode: mode(spec), shares, script: Batch::new(), is_one: false };
-    Plan::Spread { work, layout }
+    let parts =
+        batches.into_iter().map(|(partition, batch)| (partition, TxnPart::from(batch))).collect();
+    let work = TxnRequest {
+        mode: mode(spec),
+        parts,
+        coordinator_ops: Batch::new(),
+        is_all_or_nothing: false,
+    };
+    Plan::MultiPartition { work, layout }
 }
 
-fn per_key(spec: &Spec, data: &Data, merge: Merge, argv: Argv<'_>, place: &Placing<'_>) -> Plan {
+fn per_key(
+    spec: &Spec,
+    data: &Data,
+    merge: Merge,
+    argv: Argv<'_>,
+    place: &RoutingContext<'_>,
+) -> Plan {
     let step = spec.keys.step as usize;
     let mut parts = PartsBuilder::with_capacity(argv.len() / step.max(1));
     for at in spec.keys.positions(argv.len()) {
@@ -302,23 +322,30 @@ fn per_key(spec: &Spec, data: &Data, merge: Merge, argv: Argv<'_>, place: &Placi
         parts.batch_for(head.partition, args.bytes()).push(head, args.from(0));
     }
     let (shares, layout) = parts.finish(merge);
-    if place.atlas.is_eventual(place.table) {
-        // Each key by itself: there is no moment that all copies agree on.
+    if place.slot_map.is_eventual(place.table) {
+        // Eventual replicas share no consistent point in time, so each key is handled
+        // independently.
         let batches = shares.into_iter().map(|(partition, share)| (partition, share.batch));
-        return Plan::Each { batches: batches.collect(), layout };
+        return Plan::FanOut { batches: batches.collect(), layout };
     }
-    let work = Work { mode: mode(spec), shares, script: Batch::new(), is_one: false };
-    Plan::Spread { work, layout }
+    let work = TxnRequest {
+        mode: mode(spec),
+        parts: shares,
+        coordinator_ops: Batch::new(),
+        is_all_or_nothing: false,
+    };
+    Plan::MultiPartition { work, layout }
 }
 
-/// As [`per_key`], for keys behind the word `STREAMS`. The words up to it go with each of them.
-fn streams(spec: &Spec, data: &Data, argv: Argv<'_>, place: &Placing<'_>) -> Plan {
+/// Like [`per_key`], for keys that follow the `STREAMS` keyword. Each operation repeats the
+/// arguments up to and including that keyword.
+fn streams(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
     let writes = spec.access() == Access::Write;
-    let StreamsAsked { first, keys, .. } = match StreamsAsked::read(argv, writes) {
+    let XreadRequest { first, keys, .. } = match XreadRequest::read(argv, writes) {
         Ok(asked) => asked,
-        Err(error) => return Plan::Refused(error.into()),
+        Err(error) => return Plan::Rejected(error.into()),
     };
-    // Those are counted without the command's name.
+    // The parsed index does not count the command name.
     let first = first + 1;
     let keys = first..first + keys;
     if keys.clone().any(|at| argv.get(at).len() > place.key_bytes_max) {
@@ -335,27 +362,40 @@ fn streams(spec: &Spec, data: &Data, argv: Argv<'_>, place: &Placing<'_>) -> Pla
         batch.push(head, argv.from(1).take(first - 1).chain(own));
     }
     let (shares, layout) = parts.finish(Merge::Streams);
-    let work = Work { mode: mode(spec), shares, script: Batch::new(), is_one: writes };
-    Plan::Spread { work, layout }
+    let work = TxnRequest {
+        mode: mode(spec),
+        parts: shares,
+        coordinator_ops: Batch::new(),
+        is_all_or_nothing: writes,
+    };
+    Plan::MultiPartition { work, layout }
 }
 
 /// Returns a transaction that applies all of these operations, or none if one fails. Its reply is the
 /// first error, or else the reply of the last operation.
-pub(super) fn all_or_nothing(ops: &Batch, mode: Mode) -> (Work, PieceLayout) {
+pub(super) fn all_or_nothing(ops: &Batch, mode: Mode) -> (TxnRequest, ReplyLayout) {
     let mut parts = PartsBuilder::with_capacity(ops.len());
     for op in ops.iter() {
         parts.batch_for(op.head.partition, 0).push_op(&op);
     }
     let (shares, layout) = parts.finish(Merge::Last);
-    (Work { mode, shares, script: Batch::new(), is_one: mode == Mode::Write }, layout)
+    (
+        TxnRequest {
+            mode,
+            parts: shares,
+            coordinator_ops: Batch::new(),
+            is_all_or_nothing: mode == Mode::Write,
+        },
+        layout,
+    )
 }
 
 /// Groups a command's operations by partition, and remembers where each reply will be.
 struct PartsBuilder {
     /// Sorted by partition.
-    shares: Vec<(PartitionId, Share)>,
+    shares: Vec<(PartitionId, TxnPart)>,
     /// One for each operation. Until `finish`, the index of the part is a partition id.
-    pieces: Vec<Piece>,
+    pieces: Vec<ReplyPiece>,
 }
 
 impl PartsBuilder {
@@ -371,95 +411,102 @@ impl PartsBuilder {
             self.shares.insert(at, (partition, Batch::with_capacity(bytes).into()));
         }
         let batch = &mut self.shares[at].1.batch;
-        self.pieces.push(Piece { share: partition.0.into(), op: batch.len() as u32 });
+        self.pieces.push(ReplyPiece { part: partition.0.into(), op: batch.len() as u32 });
         batch
     }
 
-    fn finish(self, merge: Merge) -> (Vec<(PartitionId, Share)>, PieceLayout) {
+    fn finish(self, merge: Merge) -> (Vec<(PartitionId, TxnPart)>, ReplyLayout) {
         let PartsBuilder { shares, mut pieces } = self;
         for piece in &mut pieces {
-            piece.share = shares.partition_point(|(id, _)| u32::from(id.0) < piece.share) as u32;
+            piece.part = shares.partition_point(|(id, _)| u32::from(id.0) < piece.part) as u32;
         }
-        (shares, PieceLayout { merge, pieces })
+        (shares, ReplyLayout { merge, pieces })
     }
 }
 
-fn gather(spec: &Spec, data: &Data, argv: Argv<'_>, place: &Placing<'_>) -> Plan {
+fn gather(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
     if spec.flags & BLOCKING != 0
         && let Err(error) = blocking::check(spec, argv)
     {
-        return Plan::Refused(String::from_utf8_lossy(&error.0).into_owned());
+        return Plan::Rejected(String::from_utf8_lossy(&error.0).into_owned());
     }
     let head = place.head_of(spec, data, argv);
-    let mut script = Batch::new();
-    script.push(head, argv.from(1));
-    let mut shares: BTreeMap<PartitionId, Share> = BTreeMap::new();
+    let mut coordinator_ops = Batch::new();
+    coordinator_ops.push(head, argv.from(1));
+    let mut parts: BTreeMap<PartitionId, TxnPart> = BTreeMap::new();
     let (mut too_long, mut keys) = (false, 0);
-    Redis::keys(&script.op(0), &mut |table, key| {
+    Redis::keys(&coordinator_ops.op(0), &mut |table, key| {
         keys += 1;
         too_long |= key.len() > place.key_bytes_max;
-        let granule = Granule::Key(table, key.to_vec());
-        let partition = place.atlas.partition_of_key(table, key);
-        let claims = &mut shares.entry(partition).or_default().claims;
-        claims.push(Claim { granule, access: spec.access() });
+        let granule = LockKey::Key(table, key.to_vec());
+        let partition = place.slot_map.partition_of_key(table, key);
+        let claims = &mut parts.entry(partition).or_default().locks;
+        claims.push(LockRequest { key: granule, access: spec.access() });
     });
     if too_long {
         return key_too_long(place);
     }
-    let roams = sort::roams(spec, argv.from(1)) && place.partitions().count() > 1;
-    if shares.len() <= 1 && !roams {
-        let code = spec.reading().filter(|_| keys == 1).unwrap_or(head.code);
+    let has_dynamic_keys =
+        sort::has_dynamic_keys(spec, argv.from(1)) && place.partitions().count() > 1;
+    if parts.len() <= 1 && !has_dynamic_keys {
+        let code = spec.read_only_code().filter(|_| keys == 1).unwrap_or(head.code);
         return Plan::One(OpHead { code, ..head });
     }
-    for share in shares.values_mut() {
-        share.claims.sort_unstable();
-        share.claims.dedup();
+    for share in parts.values_mut() {
+        share.locks.sort_unstable();
+        share.locks.dedup();
     }
-    let mut mode = Mode::Gather;
+    let mut mode = Mode::ReadModifyWrite;
     if let Some(steps) = data.steps {
-        (steps.ask)(script.op(0).args, &mut |key, code, args| {
+        (steps.query)(coordinator_ops.op(0).args, &mut |key, code, args| {
             let head = OpHead { code, ..place.head(data, key) };
-            let share = shares.entry(head.partition).or_default();
+            let share = parts.entry(head.partition).or_default();
             share.batch.push(head, args.iter().copied());
-            mode = Mode::Ask;
+            mode = Mode::Conditional;
         });
     }
-    let layout = PieceLayout { merge: Merge::Status, pieces: vec![Piece { share: 0, op: 0 }] };
-    let shares = shares.into_iter().collect();
-    Plan::Spread { work: Work { mode, shares, script, is_one: false }, layout }
+    let layout = ReplyLayout { merge: Merge::Status, pieces: vec![ReplyPiece { part: 0, op: 0 }] };
+    let parts = parts.into_iter().collect();
+    Plan::MultiPartition {
+        work: TxnRequest { mode, parts, coordinator_ops, is_all_or_nothing: false },
+        layout,
+    }
 }
 
-/// Where the replies to a command's pieces are, in the order of its keys.
+/// The location of each piece of a split command's reply, in key order, and the rule for merging
+/// the pieces.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PieceLayout {
+pub struct ReplyLayout {
     pub(super) merge: Merge,
-    pub(super) pieces: Vec<Piece>,
+    pub(super) pieces: Vec<ReplyPiece>,
 }
 
-/// The reply to one piece: which share, which operation of its.
+/// The location of one operation's reply: the index of the transaction part, and the operation's
+/// index within it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Piece {
-    pub(super) share: u32,
+pub(super) struct ReplyPiece {
+    pub(super) part: u32,
     pub(super) op: u32,
 }
 
-impl Piece {
+impl ReplyPiece {
     pub(super) fn reply<'r>(&self, replies: &'r [Replies]) -> Option<&'r [u8]> {
-        let share = replies.get(self.share as usize)?;
+        let share = replies.get(self.part as usize)?;
         let op = self.op as usize;
         (op < share.len()).then(|| share.get(op))
     }
 }
 
-/// What a client is told when a partition's reply cannot be used.
-pub(super) const DAMAGED: &str = "ERR a partition's reply is missing or damaged";
+/// The error for a missing or malformed reply from a partition.
+pub(super) const MALFORMED_REPLY: &str = "ERR a partition's reply is missing or damaged";
 
-impl PieceLayout {
-    /// Makes one reply of those of the shares, in the order of [`Work::shares`] (or of
-    /// [`Plan::Each`]'s batches). An error among them is the reply, whatever the others say.
+impl ReplyLayout {
+    /// Merges the partitions' replies into one. `replies` must be in the order of [`TxnRequest::parts`],
+    /// or of the batches in [`Plan::FanOut`]. If any piece is an error, the first error becomes the
+    /// whole reply.
     pub fn merge(&self, replies: &[Replies], reply: &mut Reply<'_>) {
         let Some(pieces) = self.collect(replies) else {
-            return reply.error(DAMAGED);
+            return reply.error(MALFORMED_REPLY);
         };
         match pieces {
             Merged::Error(error) => reply.raw(error),
@@ -519,7 +566,7 @@ enum Merged<'r> {
     Streams(Vec<&'r [u8]>),
 }
 
-/// The number of an encoded integer reply.
+/// Parses an encoded integer reply.
 pub(super) fn integer(reply: &[u8]) -> Option<i64> {
     parse_int(reply.strip_prefix(b":")?.strip_suffix(b"\r\n")?)
 }

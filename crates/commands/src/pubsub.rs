@@ -1,17 +1,17 @@
-//! `SUBSCRIBE`, `PUBLISH` and `PUBSUB`: the rows, and their replies.
+//! The specs and replies of `SUBSCRIBE`, `PUBLISH`, `PUBSUB` and related commands.
 //!
-//! A session carries them out with the exchange of its arbiter, which knows the subscribers of the whole
-//! cluster.
+//! The session runs these commands against its worker thread's subscription table, which covers the
+//! subscribers of the whole cluster.
 
 use super::argv::Argv;
-use super::client::{Client, Then};
-use super::facts::Facts;
+use super::client::{Client, SessionAction};
 use super::reply::Reply;
 use super::spec::{
     CommandGroup, Doc, FAST, KEY, KEYS, LOADING, NO_KEYS, NOSCRIPT, PUBSUB, Run, STALE, Spec,
 };
+use super::stats::NodeStats;
 use TopicKind::{Channel, Pattern, Shard};
-use quorate_pubsub::{Exchange, TopicKind};
+use quorate_pubsub::{SubscriptionTable, TopicKind};
 use quorate_store::glob;
 
 const fn doc(
@@ -23,36 +23,38 @@ const fn doc(
     Doc { group: CommandGroup::PubSub, since, complexity, summary, syntax }
 }
 
-/// What a command does with messages.
+/// The action of a pub/sub command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PubSubCall {
-    /// Subscribes to what its arguments name.
+    /// Subscribes to the topics in the arguments.
     Subscribe(TopicKind),
-    /// Subscribes to it no more; without arguments, to none of this kind.
+    /// Unsubscribes from the topics in the arguments, or from all topics of this kind if there are
+    /// no arguments.
     Unsubscribe(TopicKind),
     /// Publishes a message.
     Publish(TopicKind),
-    /// Tells of the cluster's subscribers.
-    Tell(AudienceQuery),
-    /// Has the client told of changes to keys that it may have copies of.
+    /// Reports on the cluster's subscriptions.
+    Query(SubscriptionQuery),
+    /// Configures client tracking, which sends invalidation messages for keys that the client may
+    /// have cached.
     Track,
 }
 
 impl PubSubCall {
-    /// Whether it is confirmed by messages.
+    /// Returns whether the command is confirmed by push messages instead of a regular reply.
     pub fn is_pushed(self) -> bool {
         matches!(self, PubSubCall::Subscribe(_) | PubSubCall::Unsubscribe(_))
     }
 }
 
-/// What there is to know of subscribers.
+/// A `PUBSUB` query about subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AudienceQuery {
-    /// The channels that have any, or those of them that match a pattern.
+pub enum SubscriptionQuery {
+    /// Lists the channels that have subscribers, optionally filtered by a pattern.
     Channels(TopicKind),
-    /// How many these channels have.
+    /// Counts the subscribers of each given channel.
     Subscribers(TopicKind),
-    /// How many patterns there are.
+    /// Counts the subscribed patterns.
     Patterns,
 }
 
@@ -85,40 +87,40 @@ const LISTS: &str = "O(N) where N is the number of active channels.";
 
 #[rustfmt::skip]
 const SUBCOMMANDS: &[Spec] = &[
-    Spec { name: "channels", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Tell(AudienceQuery::Channels(Channel))),
+    Spec { name: "channels", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Query(SubscriptionQuery::Channels(Channel))),
         doc: doc("2.8.0", LISTS, "Lists the channels of the cluster that have subscribers.", "[pattern]") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("6.2.0", "O(1)", "Lists the subcommands.", "") },
-    Spec { name: "numpat", arity: 2, flags: FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Tell(AudienceQuery::Patterns)),
+    Spec { name: "numpat", arity: 2, flags: FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Query(SubscriptionQuery::Patterns)),
         doc: doc("2.8.0", "O(1)", "Counts the patterns that clients of the cluster subscribe to.", "") },
-    Spec { name: "numsub", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Tell(AudienceQuery::Subscribers(Channel))),
+    Spec { name: "numsub", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Query(SubscriptionQuery::Subscribers(Channel))),
         doc: doc("2.8.0", COUNTS, "Counts the subscribers of channels, on all nodes.", "[channel [channel ...]]") },
-    Spec { name: "shardchannels", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Tell(AudienceQuery::Channels(Shard))),
+    Spec { name: "shardchannels", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Query(SubscriptionQuery::Channels(Shard))),
         doc: doc("7.0.0", LISTS, "Lists the shard channels of the cluster that have subscribers.", "[pattern]") },
-    Spec { name: "shardnumsub", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Tell(AudienceQuery::Subscribers(Shard))),
+    Spec { name: "shardnumsub", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Query(SubscriptionQuery::Subscribers(Shard))),
         doc: doc("7.0.0", COUNTS, "Counts the subscribers of shard channels, on all nodes.", "[shardchannel [shardchannel ...]]") },
 ];
 
-fn help(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     super::help("PUBSUB", SUBCOMMANDS, reply);
-    Then::Continue
+    SessionAction::Continue
 }
 
-/// Answers what there is to know of subscribers.
-pub fn tell<L>(
-    query: AudienceQuery,
-    exchange: &Exchange<L>,
+/// Writes the reply to a `PUBSUB` query.
+pub fn write_query_reply<L>(
+    query: SubscriptionQuery,
+    exchange: &SubscriptionTable<L>,
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) {
     match query {
-        AudienceQuery::Channels(_) if argv.len() > 3 => {
+        SubscriptionQuery::Channels(_) if argv.len() > 3 => {
             super::wrong_subcommand("pubsub", argv.get(1), reply);
         }
-        AudienceQuery::Channels(_) if argv.get(2).len() > glob::PATTERN_BYTES_MAX => {
+        SubscriptionQuery::Channels(_) if argv.get(2).len() > glob::PATTERN_BYTES_MAX => {
             reply.error(glob::LONG_PATTERN);
         }
-        AudienceQuery::Channels(kind) => {
+        SubscriptionQuery::Channels(kind) => {
             let pattern = (argv.len() > 2).then(|| argv.get(2));
             let matches =
                 |name: &&[u8]| pattern.is_none_or(|pattern| glob::matches(pattern, name, false));
@@ -126,19 +128,20 @@ pub fn tell<L>(
             reply.array(channels.len());
             channels.iter().for_each(|name| reply.bulk(name));
         }
-        AudienceQuery::Subscribers(kind) => {
+        SubscriptionQuery::Subscribers(kind) => {
             reply.array((argv.len() - 2) * 2);
             for channel in argv.from(2) {
                 reply.bulk(channel);
                 reply.int(exchange.clients_of(kind, channel).cast_signed());
             }
         }
-        AudienceQuery::Patterns => reply.count(exchange.pattern_count()),
+        SubscriptionQuery::Patterns => reply.count(exchange.pattern_count()),
     }
 }
 
-/// Confirms that a client subscribes, or does no more, to a topic. `topic` is none where it was to end all
-/// subscriptions of a kind and there were none; `left` counts what the client subscribes to now.
+/// Writes the confirmation of a subscribe or unsubscribe. `topic` is `None` if the client
+/// unsubscribed from all topics of a kind but had none. `left` is the client's current number of
+/// subscriptions.
 pub fn confirm(call: PubSubCall, topic: Option<&[u8]>, left: usize, reply: &mut Reply<'_>) {
     let word: &[u8] = match call {
         PubSubCall::Subscribe(Channel) => b"subscribe",
@@ -154,7 +157,8 @@ pub fn confirm(call: PubSubCall, topic: Option<&[u8]>, left: usize, reply: &mut 
     reply.count(left);
 }
 
-/// Writes a message as its subscriber reads it; with the pattern by which it was reached.
+/// Writes a published message for a subscriber. `pattern` is the matching pattern, if the client
+/// subscribed by pattern.
 pub fn message(
     kind: TopicKind,
     pattern: Option<&[u8]>,
@@ -177,9 +181,9 @@ pub fn message(
     reply.bulk(payload);
 }
 
-/// Whether a client that speaks RESP2 may ask this while it subscribes to anything: its replies could not be
-/// told from messages.
-pub fn is_admitted(spec: &Spec) -> bool {
+/// Returns whether a RESP2 client may run the command while it has subscriptions. The replies of
+/// other commands would be indistinguishable from messages.
+pub fn is_allowed_while_subscribed(spec: &Spec) -> bool {
     let control = PubSubCall::Subscribe(Channel);
     let subscribes = |call: PubSubCall| {
         std::mem::discriminant(&call) == std::mem::discriminant(&control)

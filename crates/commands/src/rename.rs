@@ -1,9 +1,10 @@
-//! Commands that give a value another name or another table.
+//! Commands that copy or move values between keys or tables: `COPY`, `MOVE`, `RENAME`, `RENAMENX`
+//! and `SWAPDB`.
 
 use super::argv::Argv;
 use super::spec::{
-    CommandGroup, DANGEROUS, DENYOOM, Doc, FAST, GOES_THROUGH, KEY, KEYSPACE, Merge, NO_KEYS, Over,
-    STRETCHES, Spec, Split, TWO_KEYS, WRITE, data, reaching,
+    CommandGroup, DANGEROUS, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, KEYSPACE, Merge, NO_KEYS,
+    SCANS_VALUES, Spec, Split, TWO_KEYS, TableScope, WRITE, data, data_with_keys,
 };
 use super::{Call, NOT_AN_INTEGER, SYNTAX};
 use quorate_base::ids::TableIndex;
@@ -20,18 +21,19 @@ const fn doc(
     Doc { group: CommandGroup::Generic, since, complexity, summary, syntax }
 }
 
-const EVERYWHERE: Split = Split::Everywhere { over: Over::Two, merge: Merge::Status, locked: true };
+const EVERYWHERE: Split =
+    Split::AllPartitions { over: TableScope::Two, merge: Merge::Status, locked: true };
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "copy", arity: -3, flags: WRITE | DENYOOM | STRETCHES | GOES_THROUGH, keys: TWO_KEYS, run: reaching(57, copy, Split::Gather, copy_reach),
+    Spec { name: "copy", arity: -3, flags: WRITE | DENYOOM | GROWS_VALUES | SCANS_VALUES, keys: TWO_KEYS, run: data_with_keys(57, copy, Split::Gather, copy_keys),
         doc: doc("6.2.0", "O(N) with N the length of the value", "Copies a key's value and expiry to another key.",
             "source destination [DB destination-db] [REPLACE]") },
-    Spec { name: "move", arity: 3, flags: WRITE | FAST | STRETCHES, keys: KEY, run: reaching(58, move_to, Split::Gather, move_reach),
+    Spec { name: "move", arity: 3, flags: WRITE | FAST | GROWS_VALUES, keys: KEY, run: data_with_keys(58, move_to, Split::Gather, move_keys),
         doc: doc("1.0.0", "O(1)", "Moves a key to another table.", "key db") },
-    Spec { name: "rename", arity: 3, flags: WRITE | STRETCHES, keys: TWO_KEYS, run: data(59, rename, Split::Gather),
+    Spec { name: "rename", arity: 3, flags: WRITE | GROWS_VALUES, keys: TWO_KEYS, run: data(59, rename, Split::Gather),
         doc: doc("1.0.0", "O(N) with N the length of the value", "Renames a key, whatever the new name held.", "key newkey") },
-    Spec { name: "renamenx", arity: 3, flags: WRITE | FAST | STRETCHES, keys: TWO_KEYS, run: data(60, renamenx, Split::Gather),
+    Spec { name: "renamenx", arity: 3, flags: WRITE | FAST | GROWS_VALUES, keys: TWO_KEYS, run: data(60, renamenx, Split::Gather),
         doc: doc("1.0.0", "O(N) with N the length of the value", "Renames a key if the new name is free.", "key newkey") },
     Spec { name: "swapdb", arity: 3, flags: WRITE | FAST | KEYSPACE | DANGEROUS, keys: NO_KEYS, run: data(61, swapdb, EVERYWHERE),
         doc: doc("4.0.0", "O(N) with N the number of partitions", "Exchanges the keys of two tables at one moment.", "index1 index2") },
@@ -40,7 +42,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 const NO_TABLE: &str = "ERR DB index is out of range";
 const SAME: &str = "ERR source and destination objects are the same";
 
-/// The number of a table as C's `int` takes it, or why it is none.
+/// Parses a table number. As in Redis, a number outside the range of C's `int` has its own error.
 pub(super) fn table_index(word: &[u8]) -> Result<TableIndex, &'static str> {
     let number = parse_int(word).ok_or(NOT_AN_INTEGER)?;
     if i32::try_from(number).is_err() {
@@ -50,7 +52,7 @@ pub(super) fn table_index(word: &[u8]) -> Result<TableIndex, &'static str> {
 }
 
 impl Call<'_> {
-    /// Gives a key the value and expiry of another; whether that one exists.
+    /// Copies the value and expiry of `from` to `to`. Returns whether `from` exists.
     fn copy_item(&mut self, from: (TableIndex, &[u8]), to: (TableIndex, &[u8])) -> bool {
         let hasher = self.tables.hasher();
         let Some(item) = self.tables.get(from.0, hasher.hash(from.1), from.1) else { return false };
@@ -92,7 +94,7 @@ fn renamenx(call: &mut Call<'_>) {
     call.reply.int(i64::from(free));
 }
 
-/// Where `COPY` copies to, and whether it replaces what is there.
+/// Parses the options of `COPY`. Returns the destination table and whether `REPLACE` was given.
 fn copy_options(table: TableIndex, args: Args<'_>) -> Result<(TableIndex, bool), &'static str> {
     let (mut table, mut replace) = (table, false);
     let mut at = 2;
@@ -111,7 +113,7 @@ fn copy_options(table: TableIndex, args: Args<'_>) -> Result<(TableIndex, bool),
     Ok((table, replace))
 }
 
-fn copy_reach(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {
+fn copy_keys(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {
     visit(table, args.get(0));
     if let Ok((destination, _)) = copy_options(table, args) {
         visit(destination, args.get(1));
@@ -132,7 +134,7 @@ fn copy(call: &mut Call<'_>) {
     call.reply.int(i64::from(copied));
 }
 
-fn move_reach(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {
+fn move_keys(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {
     visit(table, args.get(0));
     if let Ok(destination) = table_index(args.get(1)) {
         visit(destination, args.get(0));
@@ -153,14 +155,14 @@ fn move_to(call: &mut Call<'_>) {
     call.reply.int(i64::from(moved));
 }
 
-/// The tables that a `SWAPDB` names, if both are tables.
+/// Returns the two tables of a `SWAPDB` request, or `None` if either is invalid.
 pub(super) fn swapped(argv: Argv<'_>) -> Option<(TableIndex, TableIndex)> {
     Some((table_index(argv.get(1)).ok()?, table_index(argv.get(2)).ok()?))
 }
 
 fn swapdb(call: &mut Call<'_>) {
     let tables = [0, 1].map(|index| table_index(call.args.get(index)));
-    // Both have to be numbers before either has to be one of a table.
+    // Check that both arguments are integers before checking that either is in range.
     for (table, which) in tables.iter().zip(["first", "second"]) {
         if table.is_err_and(|error| error != NO_TABLE) {
             return call.reply.error(&format!("ERR invalid {which} DB index"));

@@ -1,84 +1,84 @@
-//! Writes replies in RESP2 or RESP3.
+//! Encodes replies in RESP2 or RESP3.
 //!
-//! A command says what it answers; what that looks like depends on the protocol the connection
-//! chose with `HELLO`: RESP2 has no maps, booleans or doubles, and shows them as arrays, integers
-//! and strings. See <https://redis.io/docs/reference/protocol-spec/>.
+//! A handler writes typed values, and the encoding depends on the protocol that the connection
+//! chose with `HELLO`. RESP2 has no maps, booleans or doubles, and represents them as arrays,
+//! integers and strings. See <https://redis.io/docs/reference/protocol-spec/>.
 
 use super::double;
-use quorate_batch::machine::LONGEST_ANSWER_MAX;
+use quorate_batch::machine::LARGEST_REPLY_BYTES_MAX;
 
-/// Appends replies to a buffer.
+/// A writer that appends encoded replies to a buffer.
 pub struct Reply<'a> {
     out: &'a mut Vec<u8>,
     resp3: bool,
-    /// Where the buffer is too long for another string.
+    /// The buffer length beyond which bulk strings are dropped.
     end: usize,
-    is_cut: bool,
+    is_truncated: bool,
 }
 
-/// A reply gets no string any more once it has so many bytes: more than is sent, so that whoever has
-/// asked for it is told that it is too long.
-const REPLY_BYTES_MAX: usize = LONGEST_ANSWER_MAX;
+/// The reply size in bytes beyond which bulk strings are dropped. Such a reply is too large to
+/// send, so the client receives an error instead.
+const REPLY_BYTES_MAX: usize = LARGEST_REPLY_BYTES_MAX;
 
-/// The same for a reply that may name one value again and again: short values and a short request make
-/// a long one then.
+/// A lower size limit for replies that can repeat a value. Through repetition, a short request on
+/// short values can produce a huge reply.
 const REPEATED_BYTES_MAX: usize = 128 << 20;
 
-/// The longest line header: a type byte, twenty digits and a sign, the line's end.
+/// The maximum header length: a type byte, a sign, 20 digits and CRLF.
 const HEADER_BYTES_MAX: usize = 24;
 
 impl<'a> Reply<'a> {
-    /// Replies that go to the end of `out`.
+    /// Creates a writer that appends to `out`.
     #[inline]
     pub fn new(out: &'a mut Vec<u8>, resp3: bool) -> Reply<'a> {
         let end = out.len().saturating_add(REPLY_BYTES_MAX);
-        Reply { out, resp3, end, is_cut: false }
+        Reply { out, resp3, end, is_truncated: false }
     }
 
-    /// Whether replies are written in RESP3.
+    /// Returns whether replies are encoded in RESP3.
     #[inline]
     pub fn resp3(&self) -> bool {
         self.resp3
     }
 
-    /// Changes the protocol from here on.
+    /// Sets the protocol for subsequent replies.
     pub(crate) fn set_resp3(&mut self, resp3: bool) {
         self.resp3 = resp3;
     }
 
-    /// Bytes in the buffer.
+    /// Returns the length of the buffer in bytes.
     #[inline]
     pub fn bytes(&self) -> usize {
         self.out.len()
     }
 
-    /// From here on the reply may name one value again and again: it has a lower bound.
-    pub fn repeats(&mut self) {
+    /// Lowers the size limit for the rest of a reply that may repeat a value many times.
+    pub fn limit_repetition(&mut self) {
         self.end = self.out.len().saturating_add(REPEATED_BYTES_MAX);
     }
 
-    /// Whether strings were left out because the reply is too long with them.
-    pub fn is_cut(&self) -> bool {
-        self.is_cut
+    /// Returns whether bulk strings were dropped because the reply exceeded its size limit.
+    pub fn is_truncated(&self) -> bool {
+        self.is_truncated
     }
 
-    /// Puts an error in the place of what was written since the buffer had so many bytes.
+    /// Replaces everything after offset `bytes` with an error.
     pub(crate) fn replace_by_error(&mut self, bytes: usize, text: &[u8]) {
         self.out.truncate(bytes);
-        if self.is_cut {
-            // The buffer is not kept that long.
+        if self.is_truncated {
+            // Release the memory of the oversized reply.
             self.out.shrink_to(bytes);
         }
         self.error_bytes(text);
     }
 
-    /// Has what was written since the buffer had so many bytes be an array of `len` replies: for those
-    /// that are counted while they are written.
+    /// Inserts the header of an array of `len` elements at offset `bytes`. This is for arrays whose
+    /// length is known only after the elements are written.
     pub(crate) fn array_before(&mut self, bytes: usize, len: usize) {
         self.begin_before(bytes, |reply| reply.array(len));
     }
 
-    /// The same for a map of `len` pairs.
+    /// Inserts the header of a map of `len` pairs at offset `bytes`.
     pub(crate) fn map_before(&mut self, bytes: usize, len: usize) {
         self.begin_before(bytes, |reply| reply.map(len));
     }
@@ -93,26 +93,26 @@ impl<'a> Reply<'a> {
         self.out[bytes..bytes + len].copy_from_slice(&header[..len]);
     }
 
-    /// `+OK`.
+    /// Writes `+OK`.
     #[inline]
     pub fn ok(&mut self) {
         self.out.extend_from_slice(b"+OK\r\n");
     }
 
-    /// A simple string. It must not contain a line's end.
+    /// Writes a simple string, which must not contain CR or LF.
     #[inline]
     pub fn simple(&mut self, text: &str) {
         debug_assert!(!text.contains(['\r', '\n']), "a simple string is one line");
         self.line(b'+', text.as_bytes());
     }
 
-    /// An error, beginning with its code: `ERR syntax error`. Line ends, which text taken from a
-    /// request may contain, become spaces.
+    /// Writes an error. The text starts with the error code, as in `ERR syntax error`. CR and LF,
+    /// which can come from echoed arguments, become spaces.
     pub fn error(&mut self, text: &str) {
         self.error_bytes(text.as_bytes());
     }
 
-    /// [`Reply::error`] for text that need not be UTF-8.
+    /// Like [`Reply::error`], for text that need not be UTF-8.
     pub fn error_bytes(&mut self, text: &[u8]) {
         self.out.push(b'-');
         let blank = |&byte: &u8| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte };
@@ -120,7 +120,7 @@ impl<'a> Reply<'a> {
         self.out.extend_from_slice(b"\r\n");
     }
 
-    /// An integer.
+    /// Writes an integer.
     #[inline]
     pub fn int(&mut self, value: i64) {
         match value {
@@ -130,17 +130,17 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// How many of something there are, as an integer.
+    /// Writes a count as an integer.
     #[inline]
     pub fn count(&mut self, count: usize) {
         self.int(count as i64);
     }
 
-    /// A string of any bytes.
+    /// Writes a bulk string, unless the reply already exceeds its size limit.
     #[inline]
     pub fn bulk(&mut self, value: &[u8]) {
         if self.out.len() > self.end {
-            self.is_cut = true;
+            self.is_truncated = true;
             return;
         }
         self.out.reserve(value.len() + HEADER_BYTES_MAX + 2);
@@ -149,7 +149,7 @@ impl<'a> Reply<'a> {
         self.out.extend_from_slice(b"\r\n");
     }
 
-    /// A string of any bytes, or nil.
+    /// Writes a bulk string, or nil for `None`.
     #[inline]
     pub fn bulk_or_nil(&mut self, value: Option<&[u8]>) {
         match value {
@@ -158,18 +158,18 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// The integer's digits as a string.
+    /// Writes an integer as a bulk string.
     pub(crate) fn bulk_int(&mut self, value: i64) {
         self.bulk(itoa::Buffer::new().format(value).as_bytes());
     }
 
-    /// Nothing, where a value was asked for.
+    /// Writes nil, which is the null bulk string in RESP2.
     #[inline]
     pub fn nil(&mut self) {
         self.out.extend_from_slice(if self.resp3 { b"_\r\n" } else { b"$-1\r\n" });
     }
 
-    /// Nothing, where an array was asked for.
+    /// Writes nil, which is the null array in RESP2.
     pub fn nil_array(&mut self) {
         self.out.extend_from_slice(if self.resp3 { b"_\r\n" } else { b"*-1\r\n" });
     }
@@ -198,7 +198,7 @@ impl<'a> Reply<'a> {
         self.header(if self.resp3 { b'>' } else { b'*' }, len);
     }
 
-    /// A truth value; in RESP2 1 or 0.
+    /// Writes a boolean, which is 1 or 0 in RESP2.
     pub fn boolean(&mut self, value: bool) {
         match (self.resp3, value) {
             (true, true) => self.out.extend_from_slice(b"#t\r\n"),
@@ -207,12 +207,12 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// A floating-point number; in RESP2 a string.
+    /// Writes a double, which is a bulk string in RESP2.
     pub fn double(&mut self, value: f64) {
         self.decimal(&double::format(value));
     }
 
-    /// The same, as its text.
+    /// Writes a double that is already formatted as text.
     pub(crate) fn decimal(&mut self, text: &str) {
         match self.resp3 {
             true => self.line(b',', text.as_bytes()),
@@ -220,7 +220,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// A number of any size, as its digits; in RESP2 a string.
+    /// Writes a big number from its digits, as a bulk string in RESP2.
     pub fn big_number(&mut self, digits: &str) {
         match self.resp3 {
             true => self.line(b'(', digits.as_bytes()),
@@ -228,7 +228,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Text for people, with its format (`txt` or `mkd`); in RESP2 a string.
+    /// Writes a verbatim string with the format `txt` or `mkd`, as a bulk string in RESP2.
     pub fn verbatim(&mut self, format: &str, text: &[u8]) {
         debug_assert_eq!(format.len(), 3, "a verbatim format has three letters");
         if !self.resp3 {
@@ -241,14 +241,14 @@ impl<'a> Reply<'a> {
         self.out.extend_from_slice(b"\r\n");
     }
 
-    /// Has a reply written that no client wants, and takes it back.
+    /// Calls `write` with the buffer, then discards its output.
     pub(crate) fn discard(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         let begun = self.out.len();
         write(self.out);
         self.out.truncate(begun);
     }
 
-    /// Replies that are encoded already.
+    /// Appends replies that are already encoded.
     #[inline]
     pub fn raw(&mut self, encoded: &[u8]) {
         self.out.extend_from_slice(encoded);
@@ -261,8 +261,8 @@ impl<'a> Reply<'a> {
         self.out.extend_from_slice(b"\r\n");
     }
 
-    /// Type byte, number, line's end, written backwards into an array so that the buffer grows
-    /// once.
+    /// Writes a type byte, a number and CRLF. The line is built backwards on the stack, so the
+    /// buffer grows at most once.
     #[inline]
     fn header(&mut self, kind: u8, number: usize) {
         let mut line = [0; HEADER_BYTES_MAX];
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn types_look_as_each_protocol_has_them() {
+    fn encodes_each_type_in_both_protocols() {
         type Write = fn(&mut Reply<'_>);
         let cases: [(Write, &str, &str); 18] = [
             (|r| r.ok(), "+OK\r\n", "+OK\r\n"),
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn an_array_is_counted_while_it_is_written() {
+    fn header_can_be_inserted_after_elements() {
         let write = |reply: &mut Reply<'_>| {
             reply.ok();
             let begun = reply.bytes();

@@ -1,8 +1,8 @@
-//! Commands that go through all keys of a table: `SCAN`, `KEYS`, `RANDOMKEY`.
+//! Commands that iterate over the keys of a table: `SCAN`, `KEYS` and `RANDOMKEY`.
 //!
-//! None of them locks anything. The session drives a [`Walk`] through the partitions in slot order,
-//! and each step visits at most [`CELLS_MAX`] cells of one partition. `SCAN` stops when it has
-//! visited `COUNT` keys, `KEYS` at the end of the table, and `RANDOMKEY` at the first key.
+//! These commands take no locks. The session drives a [`ClusterScan`] through the partitions in slot
+//! order, and each step visits at most [`CELLS_MAX`] cells of one partition. `SCAN` stops when it
+//! has visited `COUNT` keys, `KEYS` at the end of the table, and `RANDOMKEY` at the first key.
 //!
 //! A `SCAN` cursor has 53 bits, so clients that store it in a double keep it exact:
 //!
@@ -11,19 +11,19 @@
 //! ```
 //!
 //! All slots below `slot` are done. The partition that begins at `slot` continues at `place`, a
-//! position in hash order that is valid on every replica ([`quorate_store::table`]). A cursor names no
-//! partition or node, so it stays valid if a partition moves. If a partition splits, the scan continues
-//! at `place` in the first half and then repeats some keys of the second half.
+//! position in hash order that is valid on every replica ([`quorate_store::table`]). A cursor names
+//! no partition or node, so it stays valid if a partition moves. If a partition splits, the scan
+//! continues at `place` in the first half and then repeats some keys of the second half.
 
 use super::argv::{Argv, ArgvBuf};
-use super::plan::Placing;
+use super::plan::RoutingContext;
 use super::reply::Reply;
 use super::spec::{CommandGroup, DANGEROUS, Doc, NO_KEYS, READONLY, Spec, Split, data};
 use super::{Call, CommandError, NOT_AN_INTEGER, SYNTAX};
 use hashbrown::HashTable;
 use quorate_base::ids::{PartitionId, Slot, TableIndex};
 use quorate_batch::{Args, Batch, OpCode, OpHead};
-use quorate_cluster::slots::{Partitions, Ring, SLOTS};
+use quorate_cluster::slots::{Partitions, SLOTS, SlotRanges};
 use quorate_store::glob;
 use quorate_store::number::parse_int;
 use quorate_store::table::CURSOR_BITS;
@@ -44,26 +44,27 @@ const SCAN: u16 = 56;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "keys", arity: 2, flags: READONLY | DANGEROUS, keys: NO_KEYS, run: data(KEYS, keys, Split::Walk),
+    Spec { name: "keys", arity: 2, flags: READONLY | DANGEROUS, keys: NO_KEYS, run: data(KEYS, keys, Split::Iterate),
         doc: doc("1.0.0", "O(N) with N the number of keys", "Lists the keys whose names match a pattern.", "pattern") },
-    Spec { name: "randomkey", arity: 1, flags: READONLY, keys: NO_KEYS, run: data(RANDOMKEY, randomkey, Split::Walk),
+    Spec { name: "randomkey", arity: 1, flags: READONLY, keys: NO_KEYS, run: data(RANDOMKEY, randomkey, Split::Iterate),
         doc: doc("1.0.0", "O(1)", "Names some key.", "") },
     Spec { name: "scan", arity: -2, flags: READONLY, keys: NO_KEYS, run: data(SCAN, scan, Split::Scan),
         doc: doc("2.8.0", "O(1) a call, O(N) a whole scan with N the number of keys", "Lists the keys a few at a time.",
             "cursor [MATCH pattern] [COUNT count] [TYPE type]") },
 ];
 
-/// Cells that a step visits at most, whatever `COUNT` says: about a millisecond.
+/// The maximum number of hash table cells that one step visits, regardless of `COUNT`. This takes
+/// about 1 ms.
 const CELLS_MAX: usize = 16 << 10;
-/// Cells that are visited before the time they took is looked at.
-const CELLS_AT_ONCE: usize = 64;
-/// Bytes of patterns and keys that a step compares, about: some milliseconds. The last
-/// [`CELLS_AT_ONCE`] cells may make it more.
+/// The maximum number of cells visited between checks of a step's limits.
+const CELLS_PER_CHECK: usize = 64;
+/// The approximate limit on the pattern and key bytes that one step compares, which takes a few
+/// milliseconds. The last [`CELLS_PER_CHECK`] cells may exceed it.
 const COMPARED_MAX: usize = 4 << 20;
 /// The default `COUNT`.
-const COUNT_USUAL: usize = 10;
+const DEFAULT_COUNT: usize = 10;
 
-/// Keys that one `SCAN` call visits at most, whatever `COUNT` says.
+/// The maximum number of keys that one `SCAN` call visits, regardless of `COUNT`.
 const PAGE_KEYS_MAX: usize = 16 << 10;
 
 /// A position in the scan of a table. The default is both the beginning and the end.
@@ -76,7 +77,8 @@ struct ScanCursor {
 }
 
 impl ScanCursor {
-    /// Accepts any number. One that was never returned starts somewhere.
+    /// Decodes a cursor. Any number is accepted, and one that the server never returned starts at
+    /// an arbitrary position.
     fn decode(number: u64) -> ScanCursor {
         let slot = ((number >> CURSOR_BITS) % u64::from(SLOTS)) as u16;
         ScanCursor { slot, place: number & ((1 << CURSOR_BITS) - 1) }
@@ -87,7 +89,7 @@ impl ScanCursor {
     }
 
     /// Returns the cursor after a step that ended at `place`, or `None` at the end of the table.
-    fn advance(self, place: u64, ring: Ring) -> Option<ScanCursor> {
+    fn advance(self, place: u64, ring: SlotRanges) -> Option<ScanCursor> {
         if place != 0 {
             return Some(ScanCursor { place, ..self });
         }
@@ -96,7 +98,7 @@ impl ScanCursor {
     }
 }
 
-/// Reads a cursor as C's `strtoul` does: up to a zero byte, and nothing at all is 0.
+/// Parses a cursor as C's `strtoul` does: the input ends at a NUL byte, and an empty input is 0.
 fn parse_cursor(word: &[u8]) -> Option<u64> {
     let word = word.split(|byte| *byte == 0).next().unwrap_or_default();
     let (negative, digits) = match word {
@@ -117,13 +119,13 @@ fn parse_cursor(word: &[u8]) -> Option<u64> {
 struct ScanOptions<'a> {
     pattern: Option<&'a [u8]>,
     count: usize,
-    /// The name of the type asked for.
+    /// The type name given with `TYPE`.
     of_type: Option<&'a [u8]>,
 }
 
 fn options<'a>(call: &Call<'a>) -> Result<ScanOptions<'a>, &'static str> {
     let args = call.args;
-    let mut options = ScanOptions { pattern: None, count: COUNT_USUAL, of_type: None };
+    let mut options = ScanOptions { pattern: None, count: DEFAULT_COUNT, of_type: None };
     for at in (2..args.len()).step_by(2) {
         let is = |name: &[u8]| args.get(at).eq_ignore_ascii_case(name) && at + 1 < args.len();
         let word = args.get(at + 1);
@@ -145,10 +147,10 @@ fn pattern(word: &[u8]) -> Result<&[u8], &'static str> {
     if word.len() > glob::PATTERN_BYTES_MAX { Err(glob::LONG_PATTERN) } else { Ok(word) }
 }
 
-/// Runs one step in one partition. The arguments are the place, the number of keys that the page may
-/// still visit, and the client's options. The reply is a [`ScanStep`].
+/// Runs one scan step in one partition. The arguments are the position, the number of keys that the
+/// page may still visit, and the client's options. The reply is a [`ScanStep`].
 fn scan(call: &mut Call<'_>) {
-    let (Some(mut place), Some(room)) =
+    let (Some(mut place), Some(budget)) =
         (parse_cursor(call.args.get(0)), parse_int(call.args.get(1)))
     else {
         return call.reply.error(SYNTAX);
@@ -160,12 +162,12 @@ fn scan(call: &mut Call<'_>) {
     let mut found = 0;
     let mut elements = Vec::new();
     let mut element = Reply::new(&mut elements, false);
-    let (mut room, mut cells) = (options.count.min(room as usize), CELLS_MAX);
+    let (mut budget, mut cells) = (options.count.min(budget as usize), CELLS_MAX);
     let mut compared = 0;
     loop {
-        let few = cells.min(room).clamp(1, CELLS_AT_ONCE);
+        let few = cells.min(budget).clamp(1, CELLS_PER_CHECK);
         place = call.tables.scan(call.table, place, few, &mut |item| {
-            room = room.saturating_sub(1);
+            budget = budget.saturating_sub(1);
             let wanted = options.pattern.is_none_or(|pattern| {
                 glob::matches_counted(pattern, item.key(), false, &mut compared)
             });
@@ -177,7 +179,7 @@ fn scan(call: &mut Call<'_>) {
             }
         });
         cells -= few;
-        if place == 0 || room == 0 || cells == 0 || compared > COMPARED_MAX {
+        if place == 0 || budget == 0 || cells == 0 || compared > COMPARED_MAX {
             break;
         }
     }
@@ -187,34 +189,35 @@ fn scan(call: &mut Call<'_>) {
     }
     call.reply.array(3);
     call.reply.bulk(itoa::Buffer::new().format(place).as_bytes());
-    call.reply.bulk(itoa::Buffer::new().format(room).as_bytes());
+    call.reply.bulk(itoa::Buffer::new().format(budget).as_bytes());
     call.reply.array(found);
     call.reply.raw(&elements);
 }
 
-/// A scan of one collection: what `HSCAN`, `SSCAN` and `ZSCAN` ask for behind the key.
+/// The cursor and options of `HSCAN`, `SSCAN` or `ZSCAN`.
 pub(super) struct ElementScan<'a> {
-    /// Where it goes on; 0 at the beginning.
+    /// The position to continue from, or 0 to start.
     pub(super) cursor: u64,
     pattern: Option<&'a [u8]>,
-    /// How many elements to look at.
+    /// The number of elements to visit.
     pub(super) count: usize,
 }
 
 impl<'a> ElementScan<'a> {
-    /// Reads cursor and options. Redis looks at the key in between: where there is `nothing`, it does not
-    /// look at the options.
+    /// Parses the cursor and options. Redis checks the key between the two, and ignores the options
+    /// if the key is missing. Accordingly, this returns `None` without parsing the options if
+    /// `is_missing` returns true.
     pub(super) fn read(
         args: Args<'a>,
-        nothing: impl FnOnce() -> Result<bool, CommandError>,
+        is_missing: impl FnOnce() -> Result<bool, CommandError>,
     ) -> Result<Option<ElementScan<'a>>, CommandError> {
         let Some(cursor) = parse_cursor(args.get(1)) else {
             return Err("ERR invalid cursor".into());
         };
-        if nothing()? {
+        if is_missing()? {
             return Ok(None);
         }
-        let mut scan = ElementScan { cursor, pattern: None, count: COUNT_USUAL };
+        let mut scan = ElementScan { cursor, pattern: None, count: DEFAULT_COUNT };
         for at in (2..args.len()).step_by(2) {
             let is = |name: &[u8]| args.get(at).eq_ignore_ascii_case(name) && at + 1 < args.len();
             match () {
@@ -230,21 +233,22 @@ impl<'a> ElementScan<'a> {
         Ok(Some(scan))
     }
 
-    /// Whether an element of this name is asked for.
-    pub(super) fn wants(&self, name: &[u8]) -> bool {
+    /// Returns whether an element's name matches the pattern, if there is one.
+    pub(super) fn matches(&self, name: &[u8]) -> bool {
         self.pattern.is_none_or(|pattern| glob::matches(pattern, name, false))
     }
 }
 
-/// Answers a scan of one collection: where it goes on, and so many `replies` found.
-pub(super) fn answer_elements(reply: &mut Reply<'_>, next: u64, found: usize, replies: &[u8]) {
+/// Writes a scan reply: the `next` cursor, and an array of the `found` encoded elements in
+/// `replies`.
+pub(super) fn write_scan_reply(reply: &mut Reply<'_>, next: u64, found: usize, replies: &[u8]) {
     reply.array(2);
     reply.bulk(itoa::Buffer::new().format(next).as_bytes());
     reply.array(found);
     reply.raw(replies);
 }
 
-/// All matching keys of one partition.
+/// Replies with all matching keys of one partition.
 fn keys(call: &mut Call<'_>) {
     let pattern = match pattern(call.args.get(0)) {
         Ok(pattern) => pattern,
@@ -267,93 +271,95 @@ fn keys(call: &mut Call<'_>) {
     call.reply.raw(&elements);
 }
 
-/// Some key of one partition, by the 64 random bits that the session threw for it.
+/// Replies with a random key of one partition, chosen by 64 random bits that the session supplies.
 fn randomkey(call: &mut Call<'_>) {
-    let dice = parse_int(call.args.get(0)).unwrap_or_default() as u64;
-    let picked = call.tables.pick(call.table, dice);
+    let random = parse_int(call.args.get(0)).unwrap_or_default() as u64;
+    let picked = call.tables.pick(call.table, random);
     call.reply.bulk_or_nil(picked.map(|item| item.key()));
 }
 
-/// A command that goes from partition to partition, a step at a time. Between two steps its driver
-/// may serve others.
+/// The state of a command that visits the partitions one step at a time. The driver can serve other
+/// clients between steps.
 #[derive(Debug)]
-pub struct Walk {
+pub struct ClusterScan {
     table: TableIndex,
-    ring: Ring,
+    ring: SlotRanges,
     partitions: Partitions,
-    errand: Errand,
+    kind: ScanKind,
 }
 
 #[derive(Debug)]
-enum Errand {
+enum ScanKind {
     /// `SCAN`: one page.
     Page {
         options: ArgvBuf,
         next: Option<ScanCursor>,
         /// How many more keys the page may visit.
-        room: usize,
+        budget: usize,
         /// The encoded keys found so far, and their number.
         keys: Vec<u8>,
         count: usize,
     },
-    /// The walk has ended with this error.
+    /// The scan has failed with this encoded error.
     Failed(Vec<u8>),
     /// `KEYS`: a scan through all partitions.
     Keys {
         pattern: Vec<u8>,
         next: Option<ScanCursor>,
-        /// The encoded keys found so far, a page a step: in one piece they would be copied whenever
-        /// it grows, and at the end.
+        /// The encoded keys found so far, one page per step. A single buffer would be copied each
+        /// time it grew, and again at the end.
         pages: Vec<Vec<u8>>,
         count: usize,
-        /// The first page of the partition under way, and what is known of its keys.
+        /// The index of the current partition's first page. `seen` holds the keys seen in that
+        /// partition.
         first: usize,
-        met: Met,
+        seen: SeenKeys,
     },
-    /// `RANDOMKEY`: partitions from a random one on.
-    Random { dice: u64, asked: u16, answer: Option<Vec<u8>> },
+    /// `RANDOMKEY`: tries the partitions in turn, starting at a random one.
+    Random { random: u64, asked: u16, answer: Option<Vec<u8>> },
 }
 
-impl Walk {
-    /// Returns the walk for a request whose row says [`Split::Scan`] or [`Split::Walk`].
-    pub(super) fn new(code: OpCode, argv: Argv<'_>, place: &Placing<'_>) -> Walk {
-        let errand = match code.0 {
-            RANDOMKEY => Errand::Random { dice: 0, asked: 0, answer: None },
-            KEYS => Errand::Keys {
+impl ClusterScan {
+    /// Creates the scan for a command with [`Split::Scan`] or [`Split::Iterate`].
+    pub(super) fn new(code: OpCode, argv: Argv<'_>, place: &RoutingContext<'_>) -> ClusterScan {
+        let kind = match code.0 {
+            RANDOMKEY => ScanKind::Random { random: 0, asked: 0, answer: None },
+            KEYS => ScanKind::Keys {
                 pattern: argv.get(1).to_vec(),
                 next: Some(ScanCursor::default()),
                 pages: Vec::new(),
                 count: 0,
                 first: 0,
-                met: Met::new(place.hasher),
+                seen: SeenKeys::new(place.hasher),
             },
             _ => match parse_cursor(argv.get(1)) {
-                Some(cursor) => Errand::Page {
+                Some(cursor) => ScanKind::Page {
                     options: argv.from(2).collect(),
                     next: Some(ScanCursor::decode(cursor)),
-                    room: PAGE_KEYS_MAX,
+                    budget: PAGE_KEYS_MAX,
                     keys: Vec::new(),
                     count: 0,
                 },
-                None => Errand::Failed(b"-ERR invalid cursor\r\n".to_vec()),
+                None => ScanKind::Failed(b"-ERR invalid cursor\r\n".to_vec()),
             },
         };
-        Walk {
+        ClusterScan {
             table: place.table,
-            ring: place.atlas.ring(),
+            ring: place.slot_map.slot_ranges(),
             partitions: place.partitions(),
-            errand,
+            kind,
         }
     }
 
-    /// Throws the dice, for those walks that need them: 64 random bits.
-    pub fn throw(&mut self, bits: u64) {
-        if let Errand::Random { dice, .. } = &mut self.errand {
-            *dice = bits;
+    /// Supplies the 64 random bits that `RANDOMKEY` needs. Other commands ignore them.
+    pub fn seed(&mut self, bits: u64) {
+        if let ScanKind::Random { random, .. } = &mut self.kind {
+            *random = bits;
         }
     }
 
-    /// The operation of the next step, onto a batch; nothing when the walk is at its end.
+    /// Appends the next step's operation to `batch` and returns its partition. Returns `None` when
+    /// the scan is complete.
     pub fn step(&self, batch: &mut Batch) -> Option<PartitionId> {
         let head = |code: u16, partition: PartitionId| OpHead {
             code: OpCode(code),
@@ -362,97 +368,97 @@ impl Walk {
             resp3: false,
             hash: 0,
         };
-        let mut scan = |cursor: ScanCursor, room: usize, options: Argv<'_>| {
+        let mut scan = |cursor: ScanCursor, budget: usize, options: Argv<'_>| {
             let partition = self.partitions.at(self.ring.partition_of(Slot(cursor.slot)).0.into());
-            let (place, room) = (cursor.place.to_string(), room.to_string());
-            let args = [place.as_bytes(), room.as_bytes()];
+            let (place, budget) = (cursor.place.to_string(), budget.to_string());
+            let args = [place.as_bytes(), budget.as_bytes()];
             batch.push(head(SCAN, partition), args.into_iter().chain(options.from(0)));
             Some(partition)
         };
-        match &self.errand {
-            Errand::Failed(_) | Errand::Page { room: 0, .. } => None,
-            Errand::Page { options, next, room, .. } => scan((*next)?, *room, options.argv()),
-            Errand::Keys { pattern, next, .. } => {
+        match &self.kind {
+            ScanKind::Failed(_) | ScanKind::Page { budget: 0, .. } => None,
+            ScanKind::Page { options, next, budget, .. } => scan((*next)?, *budget, options.argv()),
+            ScanKind::Keys { pattern, next, .. } => {
                 let count = PAGE_KEYS_MAX.to_string();
                 let options: ArgvBuf =
                     [&b"MATCH"[..], pattern, b"COUNT", count.as_bytes()].iter().collect();
                 scan((*next)?, PAGE_KEYS_MAX, options.argv())
             }
-            Errand::Random { dice, asked, answer } => {
+            ScanKind::Random { random, asked, answer } => {
                 let count = self.partitions.count();
                 if answer.is_some() || *asked == count {
                     return None;
                 }
-                let partition = self.partitions.at(dice % u64::from(count) + u64::from(*asked));
-                let args = [(*dice as i64).to_string()];
+                let partition = self.partitions.at(random % u64::from(count) + u64::from(*asked));
+                let args = [(*random as i64).to_string()];
                 batch.push(head(RANDOMKEY, partition), args.iter().map(String::as_bytes));
                 Some(partition)
             }
         }
     }
 
-    /// Takes the reply to a step.
-    pub fn take(&mut self, reply: &[u8]) {
-        match &mut self.errand {
-            Errand::Random { asked, answer, .. } => {
+    /// Processes the reply to a step.
+    pub fn on_reply(&mut self, reply: &[u8]) {
+        match &mut self.kind {
+            ScanKind::Random { asked, answer, .. } => {
                 *asked += 1;
                 if reply != b"$-1\r\n" {
                     *answer = Some(reply.to_vec());
                 }
             }
-            Errand::Failed(_) => {}
-            Errand::Page { next, room, keys, count, .. } => {
+            ScanKind::Failed(_) => {}
+            ScanKind::Page { next, budget, keys, count, .. } => {
                 let Some(step) = ScanStep::read(reply) else { return self.fail(reply) };
                 *next = next.and_then(|cursor| cursor.advance(step.place, self.ring));
                 // A step that stops inside its partition has used up one of its budgets.
-                *room = if step.place == 0 { step.room } else { 0 };
+                *budget = if step.place == 0 { step.budget } else { 0 };
                 keys.extend_from_slice(step.keys);
                 *count += step.count;
             }
-            Errand::Keys { next, pages, count, first, met, .. } => {
+            ScanKind::Keys { next, pages, count, first, seen, .. } => {
                 let Some(step) = ScanStep::read(reply) else { return self.fail(reply) };
                 *next = next.and_then(|cursor| cursor.advance(step.place, self.ring));
                 let goes_on = step.place != 0;
                 if goes_on || pages.len() > *first {
-                    *count += met.add_page(pages, step.keys);
+                    *count += seen.add_page(pages, step.keys);
                 } else {
                     pages.push(step.keys.to_vec());
                     *count += step.count;
                 }
                 if !goes_on {
                     *first = pages.len();
-                    met.clear();
+                    seen.clear();
                 }
             }
         }
     }
 
     fn fail(&mut self, reply: &[u8]) {
-        self.errand = Errand::Failed(match reply {
+        self.kind = ScanKind::Failed(match reply {
             [b'-', ..] => reply.to_vec(),
             _ => b"-ERR a partition's reply is missing or damaged\r\n".to_vec(),
         });
     }
 
-    /// Takes out what follows the reply of [`Walk::finish`], in pages that may be written one by
-    /// one.
+    /// Removes and returns the pages of a `KEYS` reply, so that the caller can write them one at a
+    /// time. They must follow the output of [`ClusterScan::finish`].
     pub fn take_pages(&mut self) -> Vec<Vec<u8>> {
-        match &mut self.errand {
-            Errand::Keys { pages, .. } => std::mem::take(pages),
+        match &mut self.kind {
+            ScanKind::Keys { pages, .. } => std::mem::take(pages),
             _ => Vec::new(),
         }
     }
 
-    /// Answers the request, but for pages that were taken out.
+    /// Writes the reply, except for any pages that the caller has already taken.
     pub fn finish(self, reply: &mut Reply<'_>) {
-        match self.errand {
-            Errand::Random { answer: Some(answer), .. } => reply.raw(&answer),
-            Errand::Random { answer: None, .. } => reply.nil(),
-            Errand::Failed(error) => reply.raw(&error),
-            Errand::Page { next, keys, count, .. } => {
-                answer_elements(reply, next.unwrap_or_default().encode(), count, &keys);
+        match self.kind {
+            ScanKind::Random { answer: Some(answer), .. } => reply.raw(&answer),
+            ScanKind::Random { answer: None, .. } => reply.nil(),
+            ScanKind::Failed(error) => reply.raw(&error),
+            ScanKind::Page { next, keys, count, .. } => {
+                write_scan_reply(reply, next.unwrap_or_default().encode(), count, &keys);
             }
-            Errand::Keys { pages, count, .. } => {
+            ScanKind::Keys { pages, count, .. } => {
                 reply.array(count);
                 pages.iter().for_each(|page| reply.raw(page));
             }
@@ -462,10 +468,10 @@ impl Walk {
 
 /// A partition's reply to one step of a scan.
 struct ScanStep<'a> {
-    /// Where the partition continues, or 0 at its end.
+    /// The position to continue from, or 0 at the end of the partition.
     place: u64,
     /// How many more keys the page may visit.
-    room: usize,
+    budget: usize,
     /// The number of matching keys, and their encoding.
     count: usize,
     keys: &'a [u8],
@@ -474,10 +480,10 @@ struct ScanStep<'a> {
 impl ScanStep<'_> {
     fn read(reply: &[u8]) -> Option<ScanStep<'_>> {
         let (place, rest) = bulk(reply.strip_prefix(b"*3\r\n")?)?;
-        let (room, rest) = bulk(rest)?;
+        let (budget, rest) = bulk(rest)?;
         let (count, keys) = array(rest)?;
         let place = parse_cursor(place).filter(|place| place >> CURSOR_BITS == 0)?;
-        Some(ScanStep { place, room: usize::try_from(parse_int(room)?).ok()?, count, keys })
+        Some(ScanStep { place, budget: usize::try_from(parse_int(budget)?).ok()?, count, keys })
     }
 }
 
@@ -494,7 +500,7 @@ fn array(reply: &[u8]) -> Option<(usize, &[u8])> {
     Some((usize::try_from(parse_int(&rest[..end])?).ok()?, rest.get(end + 2..)?))
 }
 
-/// An encoded string and what follows it.
+/// Parses the bulk string at the start of `reply`. Returns its content and the remaining bytes.
 pub(super) fn bulk(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     let reply = reply.strip_prefix(b"$")?;
     let end = memchr::memchr(b'\r', reply)?;
@@ -503,29 +509,33 @@ pub(super) fn bulk(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((value, reply.get(end + 4 + length..)?))
 }
 
-/// How many parts [`Met`] has: each is moved by itself when it grows, so that no step takes long.
+/// The number of shards in [`SeenKeys`]. Each shard is rehashed separately as it grows, which keeps
+/// every step short.
 const PARTS: usize = 64;
 
-/// The keys of the partition that a walk is in. A scan of several steps may meet a key twice when
-/// the table grows in between; all are compared as they come, for sorting them at the end would
-/// hold up the other clients that are served here.
+/// The keys that `KEYS` has seen in the current partition.
+///
+/// A multi-step scan can return a key twice if the table grows between steps. Duplicates are
+/// removed as the keys arrive, because sorting them at the end would stall the other clients of the
+/// worker thread.
 #[derive(Debug)]
-struct Met {
+struct SeenKeys {
     hasher: KeyHasher,
-    /// By hash: the page and the place in it.
+    /// The shards. Each entry holds a key's hash, page index and offset in the page.
     parts: Vec<HashTable<(u64, u32, u32)>>,
 }
 
-impl Met {
-    fn new(hasher: KeyHasher) -> Met {
-        Met { hasher, parts: Vec::new() }
+impl SeenKeys {
+    fn new(hasher: KeyHasher) -> SeenKeys {
+        SeenKeys { hasher, parts: Vec::new() }
     }
 
     fn clear(&mut self) {
         self.parts.iter_mut().for_each(HashTable::clear);
     }
 
-    /// Adds those of a step's keys that were not met before, as a page; returns how many.
+    /// Appends a page with those of a step's keys that have not been seen yet. Returns their
+    /// number.
     fn add_page(&mut self, pages: &mut Vec<Vec<u8>>, elements: &[u8]) -> usize {
         self.parts.resize_with(PARTS, HashTable::new);
         let (mut page, mut count, number) = (Vec::with_capacity(elements.len()), 0, pages.len());
@@ -557,10 +567,10 @@ const _: () =
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_cluster::slots::Atlas;
+    use quorate_cluster::slots::SlotMap;
 
     #[test]
-    fn cursors_are_read_as_redis_reads_them() {
+    fn cursors_are_parsed_like_redis() {
         let read = parse_cursor;
         for (word, cursor) in [(&b"0"[..], 0), (b"17", 17), (b"+5", 5), (b"-0", 0), (b"", 0)] {
             assert_eq!(read(word), Some(cursor), "{}", word.escape_ascii());
@@ -574,7 +584,7 @@ mod tests {
         }
     }
 
-    /// The reply to a step that found these keys.
+    /// Returns the encoded reply of a step that found these keys.
     fn found(place: u64, keys: &[&str]) -> Vec<u8> {
         let mut out = Vec::new();
         let mut reply = Reply::new(&mut out, false);
@@ -587,14 +597,19 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_several_steps_meet_is_named_once() {
-        let atlas = Atlas::new(Ring::new(2), |_| 0);
+    fn keys_seen_in_several_steps_are_deduplicated() {
+        let atlas = SlotMap::new(SlotRanges::new(2), |_| 0);
         let table = TableIndex::default();
         let argv_buf: ArgvBuf = ["keys", "*"].iter().collect();
         let hasher = KeyHasher::new(3);
-        let place =
-            Placing { atlas: &atlas, hasher, table, resp3: false, key_bytes_max: usize::MAX };
-        let mut walk = Walk::new(OpCode(KEYS), argv_buf.argv(), &place);
+        let place = RoutingContext {
+            slot_map: &atlas,
+            hasher,
+            table,
+            resp3: false,
+            key_bytes_max: usize::MAX,
+        };
+        let mut walk = ClusterScan::new(OpCode(KEYS), argv_buf.argv(), &place);
         let steps = [
             (0, 5, &["a", "b", "$1"][..]),
             (0, 9, &["b", "c"]),
@@ -605,7 +620,7 @@ mod tests {
         for (partition, place, keys) in steps {
             let mut batch = Batch::new();
             assert_eq!(walk.step(&mut batch), Some(PartitionId(partition)));
-            walk.take(&found(place, keys));
+            walk.on_reply(&found(place, keys));
         }
         assert_eq!(walk.step(&mut Batch::new()), None);
         let pages = walk.take_pages();

@@ -1,22 +1,22 @@
-//! The rows of `EVAL`, `SCRIPT`, `FUNCTION` and their like. The room `scripting` runs them.
+//! The specs of `EVAL`, `SCRIPT`, `FUNCTION` and related commands. The `scripting` crate runs them.
 
 use super::Call;
 use super::argv::Argv;
-use super::client::{Client, Then};
-use super::facts::Facts;
+use super::client::{Client, SessionAction};
 use super::reply::Reply;
 use super::spec::{
     ALLOW_BUSY, CommandGroup, DENYOOM, Doc, Flags, LOADING, MOVABLE_KEYS, NO_KEYS,
     NO_MANDATORY_KEYS, NOSCRIPT, READONLY, Run, SCRIPTING, SKIP_MONITOR, STALE, Spec, Split, WRITE,
     data,
 };
+use super::stats::NodeStats;
 use quorate_batch::OpCode;
 use quorate_store::number::parse_int;
 
-/// A command that calls scripts, or looks after them.
+/// A command that calls or manages scripts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScriptCommand {
-    /// `EVAL`, `EVALSHA`, `FCALL`, and their forms that only read.
+    /// `EVAL`, `EVALSHA`, `FCALL` and their read-only variants.
     Call(Callee),
     /// `SCRIPT LOAD`.
     Load,
@@ -26,7 +26,7 @@ pub enum ScriptCommand {
     Flush,
     /// `SCRIPT KILL` and `FUNCTION KILL`.
     Kill {
-        /// Whether it is meant for a function.
+        /// Whether the command is `FUNCTION KILL`.
         function: bool,
     },
     /// `FUNCTION LOAD`.
@@ -45,22 +45,22 @@ pub enum ScriptCommand {
     Stats,
 }
 
-/// What the first argument of a call is.
+/// The way in which a call's first argument identifies the script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Callee {
-    /// The text of a script.
+    /// The script's source code.
     Source,
-    /// Its SHA-1 digest.
+    /// The script's SHA-1 digest.
     Digest,
     /// The name of a function.
     Function,
 }
 
-/// The operation that has a Bucket run a script.
+/// The opcode that runs a script on a Bucket.
 pub const CALL: OpCode = OpCode(472);
-/// The same for a script that cannot write: it may be asked again.
-pub const READING_CALL: OpCode = OpCode(473);
-/// The operation that has a node stop the script that runs for long there.
+/// The opcode that runs a read-only script on a Bucket. The operation is safe to retry.
+pub const READ_ONLY_CALL: OpCode = OpCode(473);
+/// The opcode that stops a long-running script on a node.
 pub const KILL: OpCode = OpCode(474);
 
 pub(super) const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
@@ -133,12 +133,13 @@ const SCRIPT: &[Spec] = &[
         doc: doc("2.6.0", "Makes a script known to all nodes.", "script") },
 ];
 
-/// A Bucket takes these aside, in batches of their own. They reach no partition and no log.
+/// Internal operations that are sent in separate batches and handled by the Bucket itself. They
+/// never reach a partition or its log.
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(call)", arity: -1, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data(CALL.0, misplaced, Split::Partition),
         doc: doc("7.0.0", "Runs a script where its keys are led.", "") },
-    Spec { name: "(reading call)", arity: -1, flags: SCRIPTING, keys: NO_KEYS, run: data(READING_CALL.0, misplaced, Split::Partition),
+    Spec { name: "(reading call)", arity: -1, flags: SCRIPTING, keys: NO_KEYS, run: data(READ_ONLY_CALL.0, misplaced, Split::Partition),
         doc: doc("7.0.0", "Runs a script that only reads where its keys are led.", "") },
     Spec { name: "(kill)", arity: 2, flags: SCRIPTING, keys: NO_KEYS, run: data(KILL.0, misplaced, Split::Partition),
         doc: doc("7.0.0", "Stops the script that runs for long on a node.", "") },
@@ -149,10 +150,11 @@ fn misplaced(call: &mut Call<'_>) {
 }
 
 impl Callee {
-    /// How many keys a call declares, of the `words` that follow their number.
+    /// Parses and validates a call's `numkeys` argument. `words` is the number of arguments that
+    /// follow it.
     ///
     /// # Errors
-    /// The reply, if the number makes no sense.
+    /// Returns the error reply if `number` is not an integer from 0 to `words`.
     pub fn keys(self, number: &[u8], words: usize) -> Result<usize, &'static str> {
         match parse_int(number).map(usize::try_from) {
             None if self == Callee::Function => Err("ERR Bad number of keys provided"),
@@ -165,8 +167,8 @@ impl Callee {
 }
 
 impl ScriptCommand {
-    /// Whether it takes these options. If not, that is answered.
-    pub fn admits(self, argv: Argv<'_>, reply: &mut Reply<'_>) -> bool {
+    /// Returns whether the command's options are valid. If they are not, writes the error.
+    pub fn check_options(self, argv: Argv<'_>, reply: &mut Reply<'_>) -> bool {
         let is_mode = |mode: &&[u8]| argv.get(2).eq_ignore_ascii_case(mode);
         let has_mode = [&b"sync"[..], b"async"].iter().any(is_mode);
         match (self, argv.len()) {
@@ -185,21 +187,26 @@ impl ScriptCommand {
     }
 }
 
-fn debug(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn debug(_: &mut Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     match argv.get(2).to_ascii_lowercase().as_slice() {
         b"no" => reply.ok(),
         b"yes" | b"sync" => reply.error("ERR there is no debugger for scripts: use redis.log"),
         _ => reply.error("ERR Use SCRIPT DEBUG YES/SYNC/NO"),
     }
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn function_help(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn function_help(
+    _: &mut Client,
+    _: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     super::help("FUNCTION", FUNCTION, reply);
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn script_help(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn script_help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     super::help("SCRIPT", SCRIPT, reply);
-    Then::Continue
+    SessionAction::Continue
 }

@@ -1,15 +1,15 @@
-//! Commands on the server: what it can do, what it knows of itself, its tables as a whole.
+//! Server commands: `COMMAND`, `CONFIG`, `INFO`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
 
 use super::argv::{Argv, ArgvBuf};
-use super::client::{Client, Then};
+use super::client::{Client, SessionAction};
 use super::describe::{describe, getkeys, getkeysandflags};
-use super::facts::Facts;
-use super::node_query::{NodeQuery, Question, Show};
+use super::node_query::{NodeQuery, NodeReplyFormat, WorkerRequest};
 use super::reply::Reply;
 use super::spec::{
     self, ADMIN, CONNECTION, CommandGroup, DANGEROUS, Doc, FAST, KEYSPACE, LOADING, Merge, NO_KEYS,
-    NOSCRIPT, Over, READONLY, Run, STALE, Spec, Split, WRITE, data,
+    NOSCRIPT, READONLY, Run, STALE, Spec, Split, TableScope, WRITE, data,
 };
+use super::stats::NodeStats;
 use super::{Call, SYNTAX, info};
 use quorate_store::glob;
 
@@ -22,10 +22,12 @@ const fn doc(
     Doc { group: CommandGroup::Server, since, complexity, summary, syntax }
 }
 
-const GLANCE: Split = Split::Everywhere { over: Over::Table, merge: Merge::Sum, locked: false };
-const FLUSH: Split = Split::Everywhere { over: Over::Table, merge: Merge::Status, locked: true };
+const COUNT_KEYS: Split =
+    Split::AllPartitions { over: TableScope::Table, merge: Merge::Sum, locked: false };
+const FLUSH: Split =
+    Split::AllPartitions { over: TableScope::Table, merge: Merge::Status, locked: true };
 const FLUSH_ALL: Split =
-    Split::Everywhere { over: Over::AllTables, merge: Merge::Status, locked: true };
+    Split::AllPartitions { over: TableScope::AllTables, merge: Merge::Status, locked: true };
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
@@ -34,7 +36,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("2.8.13", "O(N) with N the number of commands", "Describes the commands; holds the commands on commands.", "") },
     Spec { name: "config", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: CONFIG, bare: None },
         doc: doc("2.0.0", "O(1)", "Holds the commands on the configuration.", "") },
-    Spec { name: "dbsize", arity: 1, flags: READONLY | FAST | KEYSPACE, keys: NO_KEYS, run: data(80, dbsize, GLANCE),
+    Spec { name: "dbsize", arity: 1, flags: READONLY | FAST | KEYSPACE, keys: NO_KEYS, run: data(80, dbsize, COUNT_KEYS),
         doc: doc("1.0.0", "O(1)", "Counts the keys of the table.", "") },
     Spec { name: "flushall", arity: -1, flags: WRITE | KEYSPACE | DANGEROUS, keys: NO_KEYS, run: data(81, flushall, FLUSH_ALL),
         doc: doc("1.0.0", "O(N) with N the number of keys", "Deletes the keys of all tables at one moment.", "[ASYNC | SYNC]") },
@@ -81,21 +83,22 @@ fn dbsize(call: &mut Call<'_>) {
 }
 
 fn flushdb(call: &mut Call<'_>) {
-    if flush_options_are_right(call) {
+    if check_flush_options(call) {
         call.tables.clear(call.table);
         call.reply.ok();
     }
 }
 
 fn flushall(call: &mut Call<'_>) {
-    if flush_options_are_right(call) {
+    if check_flush_options(call) {
         call.tables.clear_all();
         call.reply.ok();
     }
 }
 
-/// `ASYNC` and `SYNC` say how Redis frees the memory; here there is one way.
-fn flush_options_are_right(call: &mut Call<'_>) -> bool {
+/// Returns whether the flush options are valid, and writes a syntax error if not. `ASYNC` and
+/// `SYNC` choose how Redis frees memory. Quorate accepts both and treats them alike.
+fn check_flush_options(call: &mut Call<'_>) -> bool {
     let right = is_flush(call.args.len(), call.args.get(0));
     if !right {
         call.reply.error(SYNTAX);
@@ -108,32 +111,37 @@ fn is_flush(options: usize, option: &[u8]) -> bool {
     options == 0 || options == 1 && known
 }
 
-/// Whether a request of `FLUSHDB` or `FLUSHALL` is one that empties tables.
+/// Returns whether a `FLUSHDB` or `FLUSHALL` request has valid options, and so will flush.
 pub(super) fn flushes(argv: Argv<'_>) -> bool {
     is_flush(argv.len() - 1, argv.get(1))
 }
 
-fn info(_: &Client, _: &Facts, argv: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Look(show_info, argv.from(1).collect::<ArgvBuf>()))
+fn info(_: &Client, _: &NodeStats, argv: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
+    Some(NodeQuery::Collect(show_info, argv.from(1).collect::<ArgvBuf>()))
 }
 
-fn show_info(facts: &Facts, sections: Argv<'_>, reply: &mut Reply<'_>) {
+fn show_info(facts: &NodeStats, sections: Argv<'_>, reply: &mut Reply<'_>) {
     reply.verbatim("txt", info::report(facts, sections).as_bytes());
 }
 
-/// The most names or patterns in one `CONFIG GET`.
+/// The maximum number of names or patterns in one `CONFIG GET`.
 const CONFIG_PATTERNS_MAX: usize = 512;
 
-fn config_get(_: &mut Client, facts: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn config_get(
+    _: &mut Client,
+    facts: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     let patterns: Vec<&[u8]> = argv.from(2).collect();
-    // Each pattern is compared with each setting.
+    // Bound the work, because every pattern is matched against every setting.
     if patterns.len() > CONFIG_PATTERNS_MAX {
         reply.error(&format!("ERR CONFIG GET takes at most {CONFIG_PATTERNS_MAX} patterns"));
-        return Then::Continue;
+        return SessionAction::Continue;
     }
     if patterns.iter().any(|pattern| pattern.len() > glob::PATTERN_BYTES_MAX) {
         reply.error(glob::LONG_PATTERN);
-        return Then::Continue;
+        return SessionAction::Continue;
     }
     let settings = facts.settings.matching(patterns.into_iter());
     reply.map(settings.len());
@@ -141,12 +149,12 @@ fn config_get(_: &mut Client, facts: &Facts, argv: Argv<'_>, reply: &mut Reply<'
         reply.bulk(name);
         reply.bulk(value.as_bytes());
     }
-    Then::Continue
+    SessionAction::Continue
 }
 
 fn config_set(
     _: &Client,
-    facts: &Facts,
+    facts: &NodeStats,
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> Option<NodeQuery> {
@@ -156,8 +164,10 @@ fn config_set(
     }
     let pairs: Vec<(&[u8], &[u8])> =
         (2..argv.len()).step_by(2).map(|at| (argv.get(at), argv.get(at + 1))).collect();
-    match facts.settings.judge(&pairs) {
-        Ok(approved) => Some(NodeQuery::Ask(Question::Configure(approved), Show::Ok)),
+    match facts.settings.validate(&pairs) {
+        Ok(approved) => {
+            Some(NodeQuery::Broadcast(WorkerRequest::Configure(approved), NodeReplyFormat::Ok))
+        }
         Err(error) => {
             reply.error_bytes(&error);
             None
@@ -165,47 +175,73 @@ fn config_set(
     }
 }
 
-fn config_resetstat(_: &Client, _: &Facts, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Ask(Question::ForgetCounts, Show::Ok))
+fn config_resetstat(
+    _: &Client,
+    _: &NodeStats,
+    _: Argv<'_>,
+    _: &mut Reply<'_>,
+) -> Option<NodeQuery> {
+    Some(NodeQuery::Broadcast(WorkerRequest::ResetCounters, NodeReplyFormat::Ok))
 }
 
-fn config_rewrite(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn config_rewrite(
+    _: &mut Client,
+    _: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     reply.error("ERR Rewriting config file: cluster.yaml is the same on all nodes; edit it there");
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn config_help(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn config_help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     super::help("CONFIG", CONFIG, reply);
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn command(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn command(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     reply.array(spec::all().count());
     for spec in spec::all() {
         describe(spec, spec.name, reply);
     }
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn command_count(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn command_count(
+    _: &mut Client,
+    _: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     reply.count(spec::all().count());
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn command_help(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn command_help(
+    _: &mut Client,
+    _: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     super::help("COMMAND", COMMAND, reply);
-    Then::Continue
+    SessionAction::Continue
 }
 
-/// The most names in one `COMMAND INFO` or `COMMAND DOCS`. Each adds kilobytes to the reply.
+/// The maximum number of names in one `COMMAND INFO` or `COMMAND DOCS`. Each adds kilobytes to the
+/// reply.
 const COMMAND_NAMES_MAX: usize = 1024;
 
-fn too_many_names(reply: &mut Reply<'_>) -> Then {
+fn too_many_names(reply: &mut Reply<'_>) -> SessionAction {
     reply.error(&format!("ERR COMMAND takes at most {COMMAND_NAMES_MAX} command names"));
-    Then::Continue
+    SessionAction::Continue
 }
 
-fn command_info(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn command_info(
+    _: &mut Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     if argv.len() > 2 + COMMAND_NAMES_MAX {
         return too_many_names(reply);
     }
@@ -214,7 +250,7 @@ fn command_info(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>
         for spec in spec::all() {
             describe(spec, spec.name, reply);
         }
-        return Then::Continue;
+        return SessionAction::Continue;
     }
     reply.array(argv.len() - 2);
     for name in argv.from(2) {
@@ -223,10 +259,11 @@ fn command_info(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>
             None => reply.nil(),
         }
     }
-    Then::Continue
+    SessionAction::Continue
 }
 
-/// The row that `command` or `container|subcommand` names, and its whole name.
+/// Looks up a name of the form `command` or `container|subcommand`. Returns the spec and its full
+/// name.
 fn named(name: &[u8]) -> Option<(&'static Spec, String)> {
     let mut parts = name.splitn(2, |byte| *byte == b'|');
     let spec = spec::lookup(parts.next()?)?;
@@ -236,7 +273,12 @@ fn named(name: &[u8]) -> Option<(&'static Spec, String)> {
     Some((sub, format!("{}|{}", spec.name, sub.name)))
 }
 
-fn command_docs(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn command_docs(
+    _: &mut Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     if argv.len() > 2 + COMMAND_NAMES_MAX {
         return too_many_names(reply);
     }
@@ -248,7 +290,7 @@ fn command_docs(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>
     for (spec, name) in specs {
         document(spec, &name, reply);
     }
-    Then::Continue
+    SessionAction::Continue
 }
 
 fn document(spec: &Spec, name: &str, reply: &mut Reply<'_>) {
@@ -267,7 +309,8 @@ fn document(spec: &Spec, name: &str, reply: &mut Reply<'_>) {
         reply.bulk(text.as_bytes());
     }
     if !syntax.is_empty() {
-        // One argument that reads as all of them together: clients show it as their hint.
+        // Report the whole syntax as the name of a single argument. Clients display it as their
+        // hint.
         reply.bulk(b"arguments");
         reply.array(1);
         reply.map(2);
@@ -285,17 +328,17 @@ fn document(spec: &Spec, name: &str, reply: &mut Reply<'_>) {
     }
 }
 
-/// Which commands `COMMAND LIST` lists.
+/// The `FILTERBY` option of `COMMAND LIST`.
 enum Filter<'a> {
     All,
-    /// Of a module: there are none.
+    /// A filter by module. It matches nothing, because Quorate has no modules.
     Module,
     Category(&'a [u8]),
     Pattern(&'a [u8]),
 }
 
 impl Filter<'_> {
-    fn admits(&self, spec: &Spec, name: &str) -> bool {
+    fn matches(&self, spec: &Spec, name: &str) -> bool {
         match self {
             Filter::All => true,
             Filter::Module => false,
@@ -307,7 +350,12 @@ impl Filter<'_> {
     }
 }
 
-fn command_list(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+fn command_list(
+    _: &mut Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     let by = |kind: &str| {
         argv.get(2).eq_ignore_ascii_case(b"filterby")
             && argv.get(3).eq_ignore_ascii_case(kind.as_bytes())
@@ -318,12 +366,12 @@ fn command_list(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>
         5 if by("aclcat") => Filter::Category(argv.get(4)),
         5 if by("pattern") && argv.get(4).len() > glob::PATTERN_BYTES_MAX => {
             reply.error(glob::LONG_PATTERN);
-            return Then::Continue;
+            return SessionAction::Continue;
         }
         5 if by("pattern") => Filter::Pattern(argv.get(4)),
         _ => {
             reply.error(SYNTAX);
-            return Then::Continue;
+            return SessionAction::Continue;
         }
     };
     let mut names = Vec::new();
@@ -331,7 +379,7 @@ fn command_list(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>
         let full = |sub: &Spec| format!("{}|{}", spec.name, sub.name);
         let subcommands = spec.subcommands().iter().map(|sub| (sub, full(sub)));
         for (row, name) in std::iter::once((spec, spec.name.to_string())).chain(subcommands) {
-            if filter.admits(row, &name) {
+            if filter.matches(row, &name) {
                 names.push(name);
             }
         }
@@ -340,5 +388,5 @@ fn command_list(_: &mut Client, _: &Facts, argv: Argv<'_>, reply: &mut Reply<'_>
     for name in names {
         reply.bulk(name.as_bytes());
     }
-    Then::Continue
+    SessionAction::Continue
 }

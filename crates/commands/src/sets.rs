@@ -1,12 +1,12 @@
-//! Commands on sets.
+//! Set commands.
 
 use super::reply::Reply;
-use super::scan::{ElementScan, answer_elements};
+use super::scan::{ElementScan, write_scan_reply};
 use super::spec::{
-    ANSWERS_VALUES, CommandGroup, DENYOOM, Doc, FAST, GOES_THROUGH, KEY, KEYS, MOVABLE_KEYS,
-    NO_KEYS, READONLY, Spec, Split, Steps, TWO_KEYS, WRITE, counted, data, in_steps, reaching,
+    CommandGroup, DENYOOM, Doc, FAST, KEY, KEYS, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES,
+    SCANS_VALUES, Spec, Split, Steps, TWO_KEYS, WRITE, counted, data, data_with_keys, in_steps,
 };
-use super::{Answer, Call, CommandError, NOT_AN_INTEGER, SYNTAX, fallible};
+use super::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, fallible};
 use quorate_base::ids::Millis;
 use quorate_batch::OpCode;
 use quorate_batch::machine::Answered;
@@ -33,9 +33,9 @@ const SISMEMBER: OpCode = OpCode(201);
 const SREM: OpCode = OpCode(202);
 const SCARD: OpCode = OpCode(203);
 
-/// What combines sets goes through them.
-const COMBINES: u32 = READONLY | ANSWERS_VALUES | GOES_THROUGH;
-const STORES: u32 = WRITE | DENYOOM | GOES_THROUGH;
+/// The flags of the commands that combine sets, which scan their inputs.
+const COMBINES: u32 = READONLY | RETURNS_VALUES | SCANS_VALUES;
+const STORES: u32 = WRITE | DENYOOM | SCANS_VALUES;
 const ALL: &str = "O(N) with N the number of members of all sets";
 
 #[rustfmt::skip]
@@ -50,17 +50,17 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.0.0", "O(1)", "Tells how many members a set has.", "key") },
     Spec { name: "smismember", arity: -3, flags: READONLY | FAST, keys: KEY, run: data(204, fallible!(smismember), Split::Single),
         doc: doc("6.2.0", "O(N) with N the number of members", "Tells which of several members a set has.", "key member [member ...]") },
-    Spec { name: "smembers", arity: 2, flags: READONLY | ANSWERS_VALUES, keys: KEY, run: data(205, fallible!(sinter), Split::Single),
+    Spec { name: "smembers", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(205, fallible!(sinter), Split::Single),
         doc: doc("1.0.0", "O(N) with N the number of members", "Lists the members of a set.", "key") },
     Spec { name: "smove", arity: 4, flags: WRITE | FAST, keys: TWO_KEYS, run: in_steps(data(206, fallible!(smove), Split::Gather), &MOVE),
         doc: doc("1.0.0", "O(1)", "Moves a member from one set to another.", "source destination member") },
-    Spec { name: "spop", arity: -2, flags: WRITE | FAST | ANSWERS_VALUES, keys: KEY, run: data(207, fallible!(spop), Split::Single),
+    Spec { name: "spop", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(207, fallible!(spop), Split::Single),
         doc: doc("1.0.0", "O(N) with N the number of members", "Takes members by chance out of a set.", "key [count]") },
-    Spec { name: "srandmember", arity: -2, flags: READONLY | ANSWERS_VALUES, keys: KEY, run: data(208, fallible!(srandmember), Split::Single),
+    Spec { name: "srandmember", arity: -2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(208, fallible!(srandmember), Split::Single),
         doc: doc("1.0.0", "O(N) with N the number of members", "Names members of a set by chance.", "key [count]") },
     Spec { name: "sinter", arity: -2, flags: COMBINES, keys: KEYS, run: data(209, fallible!(sinter), Split::Gather),
         doc: doc("1.0.0", "O(N*M) with N the members of the smallest set and M the number of sets", "Lists the members that several sets have in common.", "key [key ...]") },
-    Spec { name: "sintercard", arity: -3, flags: READONLY | GOES_THROUGH | MOVABLE_KEYS, keys: NO_KEYS, run: reaching(210, fallible!(sintercard), Split::Gather, counted::<0>),
+    Spec { name: "sintercard", arity: -3, flags: READONLY | SCANS_VALUES | MOVABLE_KEYS, keys: NO_KEYS, run: data_with_keys(210, fallible!(sintercard), Split::Gather, counted::<0>),
         doc: doc("7.0.0", "O(N*M) with N the members of the smallest set and M the number of sets", "Counts the members that several sets have in common.", "numkeys key [key ...] [LIMIT limit]") },
     Spec { name: "sinterstore", arity: -3, flags: STORES, keys: KEYS, run: data(211, fallible!(sinterstore), Split::Gather),
         doc: doc("1.0.0", "O(N*M) with N the members of the smallest set and M the number of sets", "Stores the members that several sets have in common.", "destination key [key ...]") },
@@ -72,11 +72,11 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.0.0", ALL, "Lists the members of the first set that the others do not have.", "key [key ...]") },
     Spec { name: "sdiffstore", arity: -3, flags: STORES, keys: KEYS, run: data(215, fallible!(sdiffstore), Split::Gather),
         doc: doc("1.0.0", ALL, "Stores the members of the first set that the others do not have.", "destination key [key ...]") },
-    Spec { name: "sscan", arity: -3, flags: READONLY | GOES_THROUGH, keys: KEY, run: data(216, fallible!(sscan), Split::Single),
+    Spec { name: "sscan", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(216, fallible!(sscan), Split::Single),
         doc: doc("2.8.0", "O(1) a call, O(N) a whole scan", "Lists the members of a set a few at a time.", "key cursor [MATCH pattern] [COUNT count]") },
 ];
 
-fn sadd(call: &mut Call<'_>) -> Answer {
+fn sadd(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let new = call.tables.edit_set(call.key(), |set| {
         args.iter().skip(1).filter(|member| set.insert(member)).count()
@@ -85,7 +85,7 @@ fn sadd(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn srem(call: &mut Call<'_>) -> Answer {
+fn srem(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let removed = call.tables.edit_set(call.key(), |set| {
         args.iter().skip(1).filter(|member| set.remove(member)).count()
@@ -94,19 +94,19 @@ fn srem(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn scard(call: &mut Call<'_>) -> Answer {
+fn scard(call: &mut Call<'_>) -> CommandResult {
     let members = call.tables.set(call.key())?.len();
     call.reply.count(members);
     Ok(())
 }
 
-fn sismember(call: &mut Call<'_>) -> Answer {
+fn sismember(call: &mut Call<'_>) -> CommandResult {
     let is_there = call.tables.set(call.key())?.contains(call.args.get(1));
     call.reply.int(i64::from(is_there));
     Ok(())
 }
 
-fn smismember(call: &mut Call<'_>) -> Answer {
+fn smismember(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let set = call.tables.set(call.key())?;
     call.reply.array(args.len().saturating_sub(1));
@@ -114,7 +114,7 @@ fn smismember(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn smove(call: &mut Call<'_>) -> Answer {
+fn smove(call: &mut Call<'_>) -> CommandResult {
     let (from, to, member) = (call.key(), call.key_at(1), call.args.get(2));
     if call.tables.get(from.table, from.hash, from.name).is_none() {
         call.reply.int(0);
@@ -130,9 +130,9 @@ fn smove(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// `SMOVE` between partitions: only the member travels.
+/// The steps of a cross-partition `SMOVE`, which transfer only the member.
 const MOVE: Steps = Steps {
-    ask: |args, ask| {
+    query: |args, ask| {
         let [from, to, member] = [0, 1, 2].map(|at| args.get(at));
         ask(from, SCARD, &[from]);
         ask(from, SISMEMBER, &[from, member]);
@@ -148,9 +148,9 @@ const MOVE: Steps = Steps {
         let (Some((_, members)), Some((taken, is_there)), Some((put, other))) =
             (answer(from, SCARD), answer(from, SISMEMBER), answer(to, SCARD))
         else {
-            return reply.error(super::plan::DAMAGED);
+            return reply.error(super::plan::MALFORMED_REPLY);
         };
-        // Where there is no source, Redis does not look at the destination.
+        // If the source is missing, Redis does not check the destination's type.
         let error = [members, other].into_iter().find(|reply| reply.starts_with(b"-"));
         match error {
             Some(error) if members != b":0\r\n" => reply.raw(error),
@@ -165,16 +165,16 @@ const MOVE: Steps = Steps {
     },
 };
 
-/// Dice for what is written: by the moment, the key and what is in the set, so that every replica throws
-/// the same. The hash is the cluster's secret.
-fn dice(call: &Call<'_>, now: Millis, members: usize) -> u64 {
-    let mut thrown = call.args.get(0).to_vec();
-    thrown.extend_from_slice(&now.0.to_le_bytes());
-    thrown.extend_from_slice(&(members as u64).to_le_bytes());
-    call.tables.hasher().hash(&thrown)
+/// Returns a pseudo-random seed for a write. It depends only on the key, the timestamp and the
+/// set's size, so every replica computes the same value. The hash is keyed with a cluster secret.
+fn seed(call: &Call<'_>, now: Millis, members: usize) -> u64 {
+    let mut input = call.args.get(0).to_vec();
+    input.extend_from_slice(&now.0.to_le_bytes());
+    input.extend_from_slice(&(members as u64).to_le_bytes());
+    call.tables.hasher().hash(&input)
 }
 
-fn spop(call: &mut Call<'_>) -> Answer {
+fn spop(call: &mut Call<'_>) -> CommandResult {
     let (args, key, hasher) = (call.args, call.key(), call.tables.hasher());
     let count = match args.len() {
         1 => None,
@@ -198,7 +198,7 @@ fn spop(call: &mut Call<'_>) -> Answer {
     if let Some(count) = count {
         call.reply.set(count);
     }
-    let dice = dice(call, call.now, members);
+    let dice = seed(call, call.now, members);
     let reply = &mut call.reply;
     call.tables.edit_set(key, |set| {
         for nth in 0..count.unwrap_or(1) as u64 {
@@ -213,10 +213,10 @@ fn spop(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// Members named at once by `SRANDMEMBER` with a negative count.
-const NAMED_MAX: u64 = 1 << 20;
+/// The maximum number of members that `SRANDMEMBER` returns for a negative count.
+const RANDOM_MEMBERS_MAX: u64 = 1 << 20;
 
-fn srandmember(call: &mut Call<'_>) -> Answer {
+fn srandmember(call: &mut Call<'_>) -> CommandResult {
     let (args, key, hasher) = (call.args, call.key(), call.tables.hasher());
     let count = match args.len() {
         1 => None,
@@ -231,11 +231,11 @@ fn srandmember(call: &mut Call<'_>) -> Answer {
         )
         .into());
     }
-    let dice = call.tables.throw();
+    let seed = call.tables.random();
     let set = call.tables.set(key)?;
-    let throw = |nth: u64| hasher.hash(&(dice ^ nth).to_le_bytes());
+    let random = |nth: u64| hasher.hash(&(seed ^ nth).to_le_bytes());
     let Some(count) = count else {
-        call.reply.bulk_or_nil(set.pick(hasher, throw(0)).as_deref());
+        call.reply.bulk_or_nil(set.pick(hasher, random(0)).as_deref());
         return Ok(());
     };
     let wanted = count.unsigned_abs();
@@ -243,14 +243,14 @@ fn srandmember(call: &mut Call<'_>) -> Answer {
     match () {
         () if members == 0 || wanted == 0 => call.reply.array(0),
         () if count < 0 => {
-            if wanted > NAMED_MAX {
+            if wanted > RANDOM_MEMBERS_MAX {
                 return Err("ERR value is out of range".into());
             }
-            call.reply.repeats();
+            call.reply.limit_repetition();
             call.reply.array(wanted as usize);
             for nth in 0..wanted {
-                call.reply.bulk(set.pick(hasher, throw(nth)).as_deref().unwrap_or_default());
-                if call.reply.is_cut() {
+                call.reply.bulk(set.pick(hasher, random(nth)).as_deref().unwrap_or_default());
+                if call.reply.is_truncated() {
                     break;
                 }
             }
@@ -259,12 +259,12 @@ fn srandmember(call: &mut Call<'_>) -> Answer {
             call.reply.array(members as usize);
             set.for_each(|member| call.reply.bulk(&member));
         }
-        // Many of them: each is named with the chance that is left to it.
+        // For a large sample, scan once and select each member with probability `wanted / left`.
         () if wanted > members / 4 => {
             call.reply.array(wanted as usize);
             let (mut left, mut wanted, mut nth) = (members, wanted, 0);
             set.for_each(|member| {
-                if throw(nth) % left < wanted {
+                if random(nth) % left < wanted {
                     call.reply.bulk(&member);
                     wanted -= 1;
                 }
@@ -275,7 +275,7 @@ fn srandmember(call: &mut Call<'_>) -> Answer {
             call.reply.array(wanted as usize);
             let (mut named, mut nth) = (BTreeSet::new(), 0);
             while (named.len() as u64) < wanted {
-                if let Some(member) = set.pick(hasher, throw(nth)).map(|member| member.to_vec())
+                if let Some(member) = set.pick(hasher, random(nth)).map(|member| member.to_vec())
                     && !named.contains(&member)
                 {
                     call.reply.bulk(&member);
@@ -288,7 +288,7 @@ fn srandmember(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// How sets are combined.
+/// A set operation.
 #[derive(Clone, Copy, PartialEq)]
 enum Combination {
     Intersection,
@@ -327,14 +327,15 @@ impl Subtraction {
     }
 }
 
-/// The members of the combination of the sets under the arguments from `first` to `end`, at most so many.
+/// Combines the sets at the argument indexes `first..end`. Returns at most `most` members of the
+/// result.
 fn combine(
     call: &mut Call<'_>,
     (first, end): (usize, usize),
     how: Combination,
     most: usize,
 ) -> Result<Vec<Vec<u8>>, CommandError> {
-    // All are looked at first: one that is no set is an error, whatever the others hold.
+    // Check all keys first, because a key of another type is an error regardless of the other sets.
     let mut sizes = Vec::with_capacity(end - first);
     for (index, _) in call.distinct_keys(first..end) {
         sizes.push((call.tables.set(call.key_at(index))?.len(), index));
@@ -353,7 +354,7 @@ fn combine(
             members.extend(united);
         }
         Combination::Intersection => {
-            // The smallest set decides how long an intersection takes.
+            // Start from the smallest set, which bounds the cost of the intersection.
             let Some(&(1.., start)) = sizes.iter().min() else { return Ok(members) };
             call.tables.set(call.key_at(start))?.for_each(|member| members.push(member.to_vec()));
             for &(_, index) in sizes.iter().filter(|(_, index)| *index != start) {
@@ -379,9 +380,9 @@ fn combine(
     Ok(members)
 }
 
-/// The union of the sets under the arguments from `first` to `end`, if it is a large one: a clone of the
-/// greatest of them, which shares its blocks, with what the others have beyond it.
-fn unite_large(
+/// Returns the union of the sets at the argument indexes `first..end`, or `None` if none of them is
+/// large. Clones the largest set, which shares its blocks, and inserts the other sets' members.
+fn large_union(
     call: &mut Call<'_>,
     (first, end): (usize, usize),
 ) -> Result<Option<MemberSet>, CommandError> {
@@ -403,15 +404,15 @@ fn unite_large(
     Ok(Some(united))
 }
 
-fn answer_combined(call: &mut Call<'_>, how: Combination) -> Answer {
+fn reply_combined(call: &mut Call<'_>, how: Combination) -> CommandResult {
     if call.args.len() == 1 {
         let set = call.tables.set(call.key())?;
-        return answer_set(set, &mut call.reply);
+        return reply_set(set, &mut call.reply);
     }
     if how == Combination::Union
-        && let Some(united) = unite_large(call, (0, call.args.len()))?
+        && let Some(united) = large_union(call, (0, call.args.len()))?
     {
-        return answer_set(SetRef::Large(&united), &mut call.reply);
+        return reply_set(SetRef::Large(&united), &mut call.reply);
     }
     let members = combine(call, (0, call.args.len()), how, usize::MAX)?;
     call.reply.set(members.len());
@@ -419,15 +420,15 @@ fn answer_combined(call: &mut Call<'_>, how: Combination) -> Answer {
     Ok(())
 }
 
-fn answer_set(set: SetRef<'_>, reply: &mut Reply<'_>) -> Answer {
+fn reply_set(set: SetRef<'_>, reply: &mut Reply<'_>) -> CommandResult {
     reply.set(set.len());
     set.for_each(|member| reply.bulk(&member));
     Ok(())
 }
 
-fn store_combined(call: &mut Call<'_>, how: Combination) -> Answer {
+fn store_combined(call: &mut Call<'_>, how: Combination) -> CommandResult {
     if how == Combination::Union
-        && let Some(united) = unite_large(call, (1, call.args.len().max(1)))?
+        && let Some(united) = large_union(call, (1, call.args.len().max(1)))?
     {
         call.reply.count(united.len());
         let value = ValueBuf::Large(Box::new(Large::Set(united)));
@@ -439,7 +440,7 @@ fn store_combined(call: &mut Call<'_>, how: Combination) -> Answer {
     if members.is_empty() {
         call.tables.remove(key.table, key.hash, key.name);
     } else {
-        // The key loses what it held, of whatever type, and its expiry.
+        // Remove the destination's old value, of any type, and its expiry.
         call.tables.remove(key.table, key.hash, key.name);
         call.tables.edit_set(key, |set| {
             members.iter().for_each(|member| {
@@ -451,31 +452,31 @@ fn store_combined(call: &mut Call<'_>, how: Combination) -> Answer {
     Ok(())
 }
 
-fn sinter(call: &mut Call<'_>) -> Answer {
-    answer_combined(call, Combination::Intersection)
+fn sinter(call: &mut Call<'_>) -> CommandResult {
+    reply_combined(call, Combination::Intersection)
 }
 
-fn sunion(call: &mut Call<'_>) -> Answer {
-    answer_combined(call, Combination::Union)
+fn sunion(call: &mut Call<'_>) -> CommandResult {
+    reply_combined(call, Combination::Union)
 }
 
-fn sdiff(call: &mut Call<'_>) -> Answer {
-    answer_combined(call, Combination::Difference)
+fn sdiff(call: &mut Call<'_>) -> CommandResult {
+    reply_combined(call, Combination::Difference)
 }
 
-fn sinterstore(call: &mut Call<'_>) -> Answer {
+fn sinterstore(call: &mut Call<'_>) -> CommandResult {
     store_combined(call, Combination::Intersection)
 }
 
-fn sunionstore(call: &mut Call<'_>) -> Answer {
+fn sunionstore(call: &mut Call<'_>) -> CommandResult {
     store_combined(call, Combination::Union)
 }
 
-fn sdiffstore(call: &mut Call<'_>) -> Answer {
+fn sdiffstore(call: &mut Call<'_>) -> CommandResult {
     store_combined(call, Combination::Difference)
 }
 
-fn sintercard(call: &mut Call<'_>) -> Answer {
+fn sintercard(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let keys = parse_int(args.get(0)).and_then(|keys| usize::try_from(keys).ok());
     let keys = keys.filter(|keys| *keys > 0).ok_or("ERR numkeys should be greater than 0")?;
@@ -496,20 +497,20 @@ fn sintercard(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn sscan(call: &mut Call<'_>) -> Answer {
+fn sscan(call: &mut Call<'_>) -> CommandResult {
     let set = call.tables.set(call.key());
     let Some(scan) = ElementScan::read(call.args, || Ok(set?.is_empty()))? else {
-        answer_elements(&mut call.reply, 0, 0, &[]);
+        write_scan_reply(&mut call.reply, 0, 0, &[]);
         return Ok(());
     };
     let (mut found, mut replies) = (0, Vec::new());
     let mut reply = Reply::new(&mut replies, false);
     let next = set?.scan(scan.cursor, scan.count, &mut |member| {
-        if scan.wants(member) {
+        if scan.matches(member) {
             reply.bulk(member);
             found += 1;
         }
     });
-    answer_elements(&mut call.reply, next, found, &replies);
+    write_scan_reply(&mut call.reply, next, found, &replies);
     Ok(())
 }

@@ -1,46 +1,50 @@
-//! The settings that `CONFIG` reads and writes, a row a setting.
+//! The settings that `CONFIG GET` and `CONFIG SET` access.
 //!
-//! Each node has its own, begun from `cluster.yaml` and lost with the process: the file is the
-//! same on all nodes, so no node rewrites it. `CONFIG SET` takes what acts here (limits, slow log,
-//! latency monitor, sizes of small collections) and what cannot hurt because nothing here depends on
-//! it. What would promise something that is not there (a file of Redis's kind,
-//! eviction) can only be set to what it is.
+//! Each node has its own settings, which are initialised from `cluster.yaml` and lost on exit. The
+//! file is identical on all nodes, so no node rewrites it.
+//!
+//! `CONFIG SET` accepts the settings that take effect in Quorate: limits, the slow log, the latency
+//! monitor and the size thresholds of collections. It also accepts harmless settings that Quorate
+//! ignores. A setting that would promise a missing feature, such as RDB files or eviction, can only
+//! be set to its current value.
 
 use quorate_store::collection::Thresholds;
+use quorate_store::events::EventClasses;
 use quorate_store::glob;
-use quorate_store::news::EventClasses;
 use quorate_store::number::parse_int;
 use std::collections::BTreeMap;
 
-/// What a setting may be.
+/// The type and allowed values of a setting.
 #[derive(Clone, Copy, Debug)]
 enum SettingKind {
-    /// A whole number.
+    /// An integer in this inclusive range.
     Number(i64, i64),
-    /// A number of bytes, perhaps with a unit.
+    /// A number of bytes in this inclusive range, with an optional unit.
     Bytes(i64, i64),
     /// `yes` or `no`.
     Switch,
     /// One of these words.
-    Word(&'static [&'static str]),
-    /// Points in time at which Redis would save: pairs of numbers.
+    Choice(&'static [&'static str]),
+    /// Redis's RDB save points, as pairs of numbers.
     Saves,
-    /// What may wait for clients to read it: a class of clients, two sizes and seconds, once or more.
-    Unread,
-    /// Classes of events, a letter each.
+    /// Output buffer limits: one or more groups of a client class, a hard limit, a soft limit and
+    /// seconds.
+    OutputLimits,
+    /// Keyspace event classes, one letter each.
     Events,
     /// Any text.
     Text,
-    /// What Redis takes for it, up to a number that is the most there can be here.
+    /// A value of the given kind, with a maximum lower than Redis's.
     UpTo(&'static SettingKind, i64),
-    /// What it is, for this reason; anything else that Redis would take is refused for it.
+    /// A setting that accepts only its current value. Any other valid value of the given kind is
+    /// rejected with this reason.
     Fixed(&'static str, &'static SettingKind),
-    /// What it is since the node started.
+    /// A setting that cannot be changed after startup.
     Immutable,
 }
 
 use SettingKind::{
-    Bytes, Events, Fixed, Immutable, Number, Saves, Switch, Text, Unread, UpTo, Word,
+    Bytes, Choice, Events, Fixed, Immutable, Number, OutputLimits, Saves, Switch, Text, UpTo,
 };
 
 const INT: i64 = i32::MAX as i64;
@@ -51,7 +55,7 @@ const NO_REPLICAS: &str = "there are no replicas of Redis's kind";
 const NO_EVICTION: &str = "keys are not evicted";
 const IN_FILE: &str = "it is set in cluster.yaml";
 
-/// Redis's ways to evict keys.
+/// Redis's eviction policies.
 const POLICIES: &[&str] = &[
     "volatile-lru",
     "volatile-lfu",
@@ -63,24 +67,24 @@ const POLICIES: &[&str] = &[
     "noeviction",
 ];
 
-/// Name, value at first, what it may be.
-const ROWS: &[(&str, &str, SettingKind)] = &[
+/// The name, default value and kind of each setting.
+const SETTINGS: &[(&str, &str, SettingKind)] = &[
     (
         "acl-pubsub-default",
         "resetchannels",
-        Fixed("give users the rule allchannels", &Word(&["allchannels", "resetchannels"])),
+        Fixed("give users the rule allchannels", &Choice(&["allchannels", "resetchannels"])),
     ),
     ("acllog-max-len", "128", UpTo(&Number(0, i64::MAX), 10_000)),
     ("activedefrag", "no", Fixed("there is nothing to defragment", &Switch)),
     ("activerehashing", "yes", Switch),
-    ("appendfsync", "everysec", Fixed(DURABILITY, &Word(&["everysec", "always", "no"]))),
+    ("appendfsync", "everysec", Fixed(DURABILITY, &Choice(&["everysec", "always", "no"]))),
     ("appendonly", "no", Fixed(DURABILITY, &Switch)),
     ("bind", "", Immutable),
     ("busy-reply-threshold", "5000", Number(0, i64::MAX)),
     (
         "client-output-buffer-limit",
         "normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60",
-        Unread,
+        OutputLimits,
     ),
     ("client-query-buffer-limit", "1073741824", UpTo(&Bytes(1 << 20, i64::MAX), 1 << 30)),
     ("cluster-enabled", "no", Immutable),
@@ -107,12 +111,12 @@ const ROWS: &[(&str, &str, SettingKind)] = &[
     ("list-compress-depth", "0", Number(0, INT)),
     ("list-max-listpack-size", "-2", Number(i32::MIN as i64, INT)),
     ("list-max-ziplist-size", "-2", Number(i32::MIN as i64, INT)),
-    ("loglevel", "notice", Fixed(IN_FILE, &Word(&["debug", "verbose", "notice", "warning"]))),
+    ("loglevel", "notice", Fixed(IN_FILE, &Choice(&["debug", "verbose", "notice", "warning"]))),
     ("lua-time-limit", "5000", Number(0, i64::MAX)),
     ("masterauth", "", Fixed(NO_REPLICAS, &Text)),
     ("maxclients", "10000", UpTo(&Number(1, u32::MAX as i64), 1_000_000)),
     ("maxmemory", "0", Bytes(0, i64::MAX)),
-    ("maxmemory-policy", "noeviction", Fixed(NO_EVICTION, &Word(POLICIES))),
+    ("maxmemory-policy", "noeviction", Fixed(NO_EVICTION, &Choice(POLICIES))),
     ("maxmemory-samples", "5", Number(1, INT)),
     ("min-replicas-to-write", "0", Fixed(NO_REPLICAS, &Number(0, INT))),
     ("notify-keyspace-events", "", Events),
@@ -138,13 +142,14 @@ const ROWS: &[(&str, &str, SettingKind)] = &[
     ("zset-max-ziplist-value", "64", Bytes(0, i64::MAX)),
 ];
 
-/// Setting it changes the user `default`. Its value is not kept, so it is never shown.
+/// The setting that changes the password of the user `default`. Its value is not stored here, so
+/// `CONFIG GET` never reveals it.
 pub const REQUIREPASS: &str = "requirepass";
 
 /// Settings whose value is the same on all nodes of a cluster.
 const SHARED: &[&str] = &["notify-keyspace-events"];
 
-/// Older names of settings, and the present ones: each stands for the same value.
+/// Pairs of a setting's legacy name and current name. Both names refer to the same value.
 const ALIASES: &[(&str, &str)] = &[
     ("hash-max-ziplist-entries", "hash-max-listpack-entries"),
     ("hash-max-ziplist-value", "hash-max-listpack-value"),
@@ -154,36 +159,36 @@ const ALIASES: &[(&str, &str)] = &[
     ("zset-max-ziplist-value", "zset-max-listpack-value"),
 ];
 
-/// The name under which a setting's value is kept.
-fn present_name(name: &'static str) -> &'static str {
+/// Returns the canonical name under which a setting's value is stored.
+fn canonical_name(name: &'static str) -> &'static str {
     ALIASES.iter().find(|(old, _)| *old == name).map_or(name, |(_, present)| present)
 }
 
-/// Entries of the slow log at most: they are memory.
+/// The upper bound for `slowlog-max-len`, which limits the slow log's memory use.
 const SLOW_LEN_MAX: i64 = 100_000;
 
 /// A node's settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// What differs from the rows' first values.
+    /// The values that override the defaults.
     changed: BTreeMap<&'static str, String>,
-    /// The clients that the machine has room for; none where that is not known.
+    /// The number of clients that the operating system's limits allow, if known.
     clients_max: Option<i64>,
 }
 
 impl Settings {
-    /// A setting's value, as `CONFIG GET` shows it; nothing when there is no such setting.
+    /// Returns a setting's value as `CONFIG GET` shows it, or `None` for an unknown name.
     pub fn get(&self, name: &str) -> Option<&str> {
-        let (name, value, _) = ROWS.iter().find(|(row, ..)| *row == name)?;
+        let (name, value, _) = SETTINGS.iter().find(|(row, ..)| *row == name)?;
         Some(self.value(name, value))
     }
 
-    /// What a setting is, given its first value.
+    /// Returns a setting's current value, or its default `first` if it has not been changed.
     fn value(&self, name: &'static str, first: &'static str) -> &str {
-        self.changed.get(present_name(name)).map_or(first, String::as_str)
+        self.changed.get(canonical_name(name)).map_or(first, String::as_str)
     }
 
-    /// Up to where collections are small.
+    /// Returns the size limits for the compact encodings of collections.
     pub fn collections(&self) -> Thresholds {
         Thresholds {
             hash_entries: self.size("hash-max-listpack-entries"),
@@ -197,42 +202,43 @@ impl Settings {
         }
     }
 
-    /// Which events of keys are published.
+    /// Returns the classes of keyspace events that are published.
     pub fn events(&self) -> EventClasses {
         let classes = self.get("notify-keyspace-events").unwrap_or_default();
         EventClasses::read(classes.as_bytes()).unwrap_or_default()
     }
 
-    /// A setting's name as its row has it, if all nodes of a cluster share its value.
+    /// Returns the setting's static name if all nodes of the cluster share its value.
     pub fn shared(name: &str) -> Option<&'static str> {
         SHARED.iter().copied().find(|shared| *shared == name)
     }
 
-    /// What may wait for a client that subscribes: bytes, bytes that may for some time, and seconds.
-    pub fn pubsub_unread(&self) -> [usize; 3] {
+    /// Returns the output buffer limits for subscribers: the hard limit in bytes, the soft limit in
+    /// bytes, and the seconds for which the soft limit may be exceeded.
+    pub fn pubsub_output_limits(&self) -> [usize; 3] {
         let limits = self.get("client-output-buffer-limit").unwrap_or_default();
         let words = limits.split(' ').skip_while(|word| *word != "pubsub").skip(1);
         let mut numbers = words.map(|word| word.parse().unwrap_or(0));
         std::array::from_fn(|_| numbers.next().unwrap_or(0))
     }
 
-    /// A setting's value as a number; 0 when it is none.
+    /// Returns a setting's value as an integer, or 0 if it is not an integer.
     pub fn number(&self, name: &str) -> i64 {
         self.get(name).and_then(|value| parse_int(value.as_bytes())).unwrap_or(0)
     }
 
-    /// A setting's value as a size or a count; 0 when it is none.
+    /// Returns a setting's value as a size or count, or 0 if it is not a non-negative integer.
     pub fn size(&self, name: &str) -> usize {
         usize::try_from(self.number(name)).unwrap_or(0)
     }
 
-    /// The settings whose names match one of the patterns.
+    /// Returns the names and values of the settings that match any of the patterns.
     pub(crate) fn matching<'p>(
         &self,
         patterns: impl Iterator<Item = &'p [u8]> + Clone,
     ) -> Vec<(&'p [u8], &str)> {
         let row = |(name, value, _): &'static (&'static str, &str, SettingKind)| {
-            // Redis tells a setting's name as it was asked for, unless a pattern asked.
+            // Redis echoes a name in the client's letter case, unless a glob pattern matched it.
             let asked = patterns.clone().find(|pattern| {
                 !is_pattern(pattern) && pattern.eq_ignore_ascii_case(name.as_bytes())
             });
@@ -245,35 +251,38 @@ impl Settings {
             };
             Some((asked?, self.value(name, value)))
         };
-        ROWS.iter().filter_map(row).collect()
+        SETTINGS.iter().filter_map(row).collect()
     }
 
-    /// Begins a setting with what the node was configured with, whatever clients may do to it.
-    pub fn begin(&mut self, name: &str, value: String) {
-        let row = ROWS.iter().find(|(row, ..)| *row == name);
+    /// Initialises a setting from the node's configuration, even if clients cannot change it.
+    pub fn init(&mut self, name: &str, value: String) {
+        let row = SETTINGS.iter().find(|(row, ..)| *row == name);
         assert!(row.is_some(), "{name} is a setting");
         if let Some((name, ..)) = row {
             self.changed.insert(name, value);
         }
     }
 
-    /// More clients than this may not be asked for.
+    /// Sets the highest `maxclients` value that `CONFIG SET` accepts.
     pub fn limit_clients(&mut self, most: usize) {
         self.clients_max = i64::try_from(most).ok();
     }
 
-    /// Takes over settings that [`Settings::judge`] has approved.
-    pub fn take(&mut self, approved: &[(&'static str, String)]) {
+    /// Applies settings that [`Settings::validate`] has validated.
+    pub fn apply(&mut self, approved: &[(&'static str, String)]) {
         for (name, value) in approved {
-            self.changed.insert(present_name(name), value.clone());
+            self.changed.insert(canonical_name(name), value.clone());
         }
     }
 
-    /// What `CONFIG SET` with these pairs would set.
+    /// Validates the name-value pairs of a `CONFIG SET`, and returns them in normalised form.
     ///
     /// # Errors
-    /// The reply, in Redis's words, if it may not.
-    pub fn judge(&self, pairs: &[(&[u8], &[u8])]) -> Result<Vec<(&'static str, String)>, Vec<u8>> {
+    /// Returns the error reply, in Redis's wording, if any pair is rejected.
+    pub fn validate(
+        &self,
+        pairs: &[(&[u8], &[u8])],
+    ) -> Result<Vec<(&'static str, String)>, Vec<u8>> {
         let refused = |row: &str, why: &str| {
             format!("ERR CONFIG SET failed (possibly related to argument '{row}') - {why}")
                 .into_bytes()
@@ -282,7 +291,7 @@ impl Settings {
         for (name, _) in pairs {
             let is =
                 |(row, ..): &&(&str, &str, SettingKind)| row.as_bytes().eq_ignore_ascii_case(name);
-            let Some(row) = ROWS.iter().find(is) else {
+            let Some(row) = SETTINGS.iter().find(is) else {
                 let begin = b"ERR Unknown option or number of arguments for CONFIG SET - '";
                 return Err([begin.as_slice(), super::clip(name, usize::MAX), b"'"].concat());
             };
@@ -294,15 +303,15 @@ impl Settings {
             }
             rows.push(row);
         }
-        // Values are looked at once all names are known to be right.
-        let judged = rows.iter().zip(pairs).map(|((row, _, kind), (_, value))| {
-            let value = judge(*kind, value, self.get(row).unwrap_or_default());
+        // Check the values only after all names have been validated.
+        let validated = rows.iter().zip(pairs).map(|((row, _, kind), (_, value))| {
+            let value = validate(*kind, value, self.get(row).unwrap_or_default());
             let value = value.and_then(|value| match self.clients_max {
                 Some(most)
                     if *row == "maxclients"
                         && parse_int(value.as_bytes()).is_some_and(|number| number > most) =>
                 {
-                    // Redis's words.
+                    // This is Redis's wording.
                     Err(format!(
                         "The operating system is not able to handle the specified number of \
                          clients, try with {most}"
@@ -312,13 +321,16 @@ impl Settings {
             });
             value.map(|value| (*row, value)).map_err(|why| refused(row, &why))
         });
-        judged.collect()
+        validated.collect()
     }
 }
 
-/// Changes some classes of `client-output-buffer-limit`. Only clients that subscribe have one of their own:
-/// what others may leave unread is `limits.output_buffer`, and there are no replicas of Redis's kind.
-fn unread(value: &[u8], now: &str) -> Result<String, String> {
+/// Applies changes to the current `client-output-buffer-limit` value `now`, and returns the new
+/// value.
+///
+/// Only the `pubsub` class can change. Normal clients are limited by `limits.output_buffer`, and
+/// there are no Redis-style replicas.
+fn update_output_limits(value: &[u8], now: &str) -> Result<String, String> {
     let words: Vec<&[u8]> =
         value.split(|byte| *byte == b' ').filter(|word| !word.is_empty()).collect();
     let mut limits: Vec<String> = now.split(' ').map(str::to_owned).collect();
@@ -355,7 +367,7 @@ fn is_pattern(name: &[u8]) -> bool {
     name.iter().any(|byte| matches!(byte, b'[' | b'*' | b'?'))
 }
 
-fn judge(kind: SettingKind, value: &[u8], now: &str) -> Result<String, String> {
+fn validate(kind: SettingKind, value: &[u8], now: &str) -> Result<String, String> {
     let within = |number: i64, min: i64, max: i64| match (min..=max).contains(&number) {
         true => Ok(number.to_string()),
         false => Err(format!("argument must be between {min} and {max} inclusive")),
@@ -374,7 +386,7 @@ fn judge(kind: SettingKind, value: &[u8], now: &str) -> Result<String, String> {
             b"no" => Ok("no".into()),
             _ => Err("argument must be 'yes' or 'no'".into()),
         },
-        Word(argv) => {
+        Choice(argv) => {
             let is = |word: &&&str| word.as_bytes().eq_ignore_ascii_case(value);
             let found = argv.iter().find(is).map(|word| (*word).to_owned());
             let text = || format!("argument(s) must be one of the following: {}", argv.join(", "));
@@ -390,7 +402,7 @@ fn judge(kind: SettingKind, value: &[u8], now: &str) -> Result<String, String> {
                 false => Err("Invalid save parameters".into()),
             }
         }
-        Unread => unread(value, now),
+        OutputLimits => update_output_limits(value, now),
         Events => match EventClasses::read(value) {
             Some(classes) => Ok(classes.to_string()),
             None => Err("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.".into()),
@@ -399,7 +411,7 @@ fn judge(kind: SettingKind, value: &[u8], now: &str) -> Result<String, String> {
             String::from_utf8(value.to_vec()).map_err(|_| "argument must be text in UTF-8".into())
         }
         UpTo(kind, most) => {
-            let value = judge(*kind, value, now)?;
+            let value = validate(*kind, value, now)?;
             match (kind, parse_int(value.as_bytes())) {
                 (Number(min, _) | Bytes(min, _), Some(number)) if number > most => {
                     within(number, *min, most)
@@ -407,7 +419,7 @@ fn judge(kind: SettingKind, value: &[u8], now: &str) -> Result<String, String> {
                 _ => Ok(value),
             }
         }
-        Fixed(why, kind) => match judge(*kind, value, now)? {
+        Fixed(why, kind) => match validate(*kind, value, now)? {
             value if value == now => Ok(value),
             _ => Err(why.into()),
         },
@@ -419,7 +431,7 @@ fn text(value: &[u8]) -> String {
     String::from_utf8_lossy(value).into_owned()
 }
 
-/// A number of bytes with or without a unit, as Redis reads them: `1kb` is 1024, `1k` is 1000.
+/// Parses a byte count with an optional unit, as Redis does: `1kb` is 1024 and `1k` is 1000.
 fn bytes(text: &[u8]) -> Option<i64> {
     let digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let (number, unit) = text.split_at(digits);
@@ -441,12 +453,12 @@ mod tests {
     use super::*;
 
     fn set(name: &str, value: &str) -> Result<Vec<(&'static str, String)>, String> {
-        let judged = Settings::default().judge(&[(name.as_bytes(), value.as_bytes())]);
-        judged.map_err(|error| String::from_utf8(error).unwrap())
+        let validated = Settings::default().validate(&[(name.as_bytes(), value.as_bytes())]);
+        validated.map_err(|error| String::from_utf8(error).unwrap())
     }
 
     #[test]
-    fn what_acts_or_cannot_hurt_is_taken() {
+    fn effective_and_harmless_settings_are_accepted() {
         for (name, value, taken) in [
             ("maxclients", "77", "77"),
             ("MaxMemory", "2mb", "2097152"),
@@ -459,19 +471,19 @@ mod tests {
             let approved = set(name, value).unwrap();
             assert_eq!(approved[0].1, taken, "{name}");
             let mut settings = Settings::default();
-            settings.take(&approved);
+            settings.apply(&approved);
             assert_eq!(settings.get(approved[0].0), Some(taken));
         }
     }
 
     #[test]
-    fn old_names_stand_for_the_same_settings() {
+    fn aliases_share_one_value() {
         let mut settings = Settings::default();
         assert_eq!(settings.collections(), Thresholds::default());
         for (old, present) in ALIASES {
-            settings.take(&set(old, "7").unwrap());
+            settings.apply(&set(old, "7").unwrap());
             assert_eq!([settings.get(old), settings.get(present)], [Some("7"); 2]);
-            settings.take(&set(present, "9").unwrap());
+            settings.apply(&set(present, "9").unwrap());
             assert_eq!([settings.get(old), settings.get(present)], [Some("9"); 2]);
         }
         let shown = settings.matching([b"hash-max-*-value".as_slice()].into_iter());
@@ -480,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_a_promise_is_refused() {
+    fn unsupported_and_invalid_values_are_rejected() {
         for (name, value, why) in [
             ("appendonly", "yes", DURABILITY),
             ("save", "900 1", NO_RDB),
@@ -504,19 +516,19 @@ mod tests {
     }
 
     #[test]
-    fn there_are_no_more_clients_than_the_machine_has_room_for() {
+    fn maxclients_cannot_exceed_system_limit() {
         let mut settings = Settings::default();
         settings.limit_clients(500);
-        assert!(settings.judge(&[(b"maxclients", b"500")]).is_ok());
-        let refused = settings.judge(&[(b"maxclients", b"501")]).unwrap_err();
+        assert!(settings.validate(&[(b"maxclients", b"500")]).is_ok());
+        let refused = settings.validate(&[(b"maxclients", b"501")]).unwrap_err();
         assert!(refused.ends_with(b"number of clients, try with 500"), "{refused:?}");
     }
 
     #[test]
-    fn rows_are_sorted_and_begin_with_what_they_may_be() {
-        assert!(ROWS.is_sorted_by_key(|(name, ..)| *name));
-        for (name, value, kind) in ROWS.iter().filter(|row| !matches!(row.2, Immutable)) {
-            assert_eq!(judge(*kind, value.as_bytes(), value).as_deref(), Ok(*value), "{name}");
+    fn settings_are_sorted_and_defaults_are_valid() {
+        assert!(SETTINGS.is_sorted_by_key(|(name, ..)| *name));
+        for (name, value, kind) in SETTINGS.iter().filter(|row| !matches!(row.2, Immutable)) {
+            assert_eq!(validate(*kind, value.as_bytes(), value).as_deref(), Ok(*value), "{name}");
         }
     }
 }

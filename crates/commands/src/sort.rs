@@ -1,16 +1,17 @@
-//! `SORT`: the elements of a list, a set or a sorted set in another order, with what other keys hold
-//! beside them.
+//! `SORT`: sorts the elements of a list, set or sorted set, optionally looking up weights and
+//! values in other keys.
 //!
-//! The keys that `BY` and `GET` name are known only once the elements are, and lie anywhere. So
-//! the command is gathered wherever it has such a pattern: it is run where its key has come to, and
-//! begins again with the keys that it missed there.
+//! The keys that `BY` and `GET` patterns refer to depend on the elements, and may be in any
+//! partition. A command with such a pattern therefore runs on the coordinator, on a locked copy of
+//! its key. If it looks up keys that have not been fetched, the coordinator fetches them and runs
+//! it again.
 
 use super::argv::Argv;
 use super::spec::{
-    ANSWERS_VALUES, CommandGroup, DANGEROUS, DENYOOM, Doc, GOES_THROUGH, KEY, MOVABLE_KEYS,
-    READONLY, SORTS, Spec, Split, WRITE, reaching,
+    CommandGroup, DANGEROUS, DENYOOM, Doc, KEY, MOVABLE_KEYS, READONLY, RETURNS_VALUES,
+    SCANS_VALUES, SORTS, Spec, Split, WRITE, data_with_keys,
 };
-use super::{Answer, Call, CommandError, NOT_AN_INTEGER, SYNTAX, fallible, refusal_text};
+use super::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, fallible, refusal_text};
 use quorate_base::ids::TableIndex;
 use quorate_batch::Args;
 use quorate_batch::refusal::Refusal;
@@ -32,32 +33,33 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "sort", arity: -2, flags: WRITE | DENYOOM | DANGEROUS | MOVABLE_KEYS | SORTS | ANSWERS_VALUES | GOES_THROUGH, keys: KEY, run: reaching(66, fallible!(sort), Split::Gather, reach),
+    Spec { name: "sort", arity: -2, flags: WRITE | DENYOOM | DANGEROUS | MOVABLE_KEYS | SORTS | RETURNS_VALUES | SCANS_VALUES, keys: KEY, run: data_with_keys(66, fallible!(sort), Split::Gather, visit_keys),
         doc: doc("1.0.0", "Sorts a list, a set or a sorted set.",
             "key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA] [STORE destination]") },
-    Spec { name: "sort_ro", arity: -2, flags: READONLY | DANGEROUS | MOVABLE_KEYS | SORTS | ANSWERS_VALUES | GOES_THROUGH, keys: KEY, run: reaching(67, fallible!(sort_ro), Split::Gather, reach),
+    Spec { name: "sort_ro", arity: -2, flags: READONLY | DANGEROUS | MOVABLE_KEYS | SORTS | RETURNS_VALUES | SCANS_VALUES, keys: KEY, run: data_with_keys(67, fallible!(sort_ro), Split::Gather, visit_keys),
         doc: doc("7.0.0", "Sorts a list, a set or a sorted set.",
             "key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA]") },
 ];
 
-/// How many bytes the patterns of one command may find. They are copied, and few elements and keys can
-/// come to any number of them: patterns may be repeated, and what is stored be sorted again.
+/// The maximum total bytes that one command's patterns may look up. The values are copied, and a
+/// few keys can yield unbounded output: patterns can repeat, and a stored result can be sorted
+/// again.
 const FOUND_BYTES_MAX: usize = 128 << 20;
 
 /// The bytes of each key name that do not count towards [`FOUND_BYTES_MAX`].
 const FREE_NAME_BYTES: usize = 256;
 
-/// What `SORT` is told.
+/// The options of `SORT`.
 #[derive(Default)]
 struct SortOptions<'a> {
-    /// What the elements are compared by, if not by themselves.
+    /// The `BY` pattern for the sort weights. Without it, the elements themselves are compared.
     by: Option<&'a [u8]>,
-    /// What is told of each, if not the element.
+    /// The `GET` patterns, whose values are returned in place of each element.
     get: Vec<&'a [u8]>,
-    /// The first element that is told, and how many are at most; negative for all.
+    /// The `LIMIT` offset and count. A negative count means all remaining elements.
     limit: Option<(i64, i64)>,
     descending: bool,
-    /// Compares texts rather than numbers.
+    /// Whether to compare as strings instead of numbers.
     alpha: bool,
     destination: Option<&'a [u8]>,
 }
@@ -101,8 +103,8 @@ impl<'a> SortOptions<'a> {
         Ok(options)
     }
 
-    /// The places of the elements that are told, of so many.
-    fn told(&self, len: usize) -> Range<usize> {
+    /// Returns the range that `LIMIT` selects from `len` elements.
+    fn selected(&self, len: usize) -> Range<usize> {
         let (offset, count) = self.limit.unwrap_or((0, -1));
         let start = usize::try_from(offset.max(0)).unwrap_or(usize::MAX).min(len);
         let count = usize::try_from(count).unwrap_or(usize::MAX);
@@ -110,17 +112,18 @@ impl<'a> SortOptions<'a> {
     }
 }
 
-fn reach(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {
+fn visit_keys(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {
     visit(table, args.get(0));
     if let Ok(SortOptions { destination: Some(destination), .. }) = SortOptions::parse(args, true) {
         visit(table, destination);
     }
 }
 
-/// Whether a command with these arguments looks at keys that it does not name.
-pub(super) fn roams<'a>(spec: &Spec, args: impl Iterator<Item = &'a [u8]>) -> bool {
+/// Returns whether the command is a `SORT` whose patterns read keys that are not among its
+/// arguments.
+pub(super) fn has_dynamic_keys<'a>(spec: &Spec, args: impl Iterator<Item = &'a [u8]>) -> bool {
     let mut before: &[u8] = b"";
-    // The first one is the key.
+    // Skip the first argument, which is the key.
     spec.flags & SORTS != 0
         && args.skip(1).any(|word| {
             let option = std::mem::replace(&mut before, word);
@@ -129,8 +132,9 @@ pub(super) fn roams<'a>(spec: &Spec, args: impl Iterator<Item = &'a [u8]>) -> bo
         })
 }
 
-/// The first option that may read keys which the command does not name.
-pub(super) fn roaming_option(argv: Argv<'_>) -> Option<&'static str> {
+/// Describes the first option that may read keys which are not among the command's arguments, for
+/// an error message.
+pub(super) fn dynamic_key_option(argv: Argv<'_>) -> Option<&'static str> {
     let mut at = 2;
     while at + 1 < argv.len() {
         let is = |name: &[u8]| argv.get(at).eq_ignore_ascii_case(name);
@@ -146,30 +150,30 @@ pub(super) fn roaming_option(argv: Argv<'_>) -> Option<&'static str> {
     None
 }
 
-fn sort(call: &mut Call<'_>) -> Answer {
+fn sort(call: &mut Call<'_>) -> CommandResult {
     sort_into(call, true)
 }
 
-fn sort_ro(call: &mut Call<'_>) -> Answer {
+fn sort_ro(call: &mut Call<'_>) -> CommandResult {
     sort_into(call, false)
 }
 
-fn sort_into(call: &mut Call<'_>, stores: bool) -> Answer {
+fn sort_into(call: &mut Call<'_>, stores: bool) -> CommandResult {
     let options = SortOptions::parse(call.args, stores)?;
-    let mut room = FOUND_BYTES_MAX;
-    let elements = sorted(call, &options, &mut room)?;
-    let mut told: Vec<Option<Vec<u8>>> = Vec::new();
+    let mut budget = FOUND_BYTES_MAX;
+    let elements = sorted(call, &options, &mut budget)?;
+    let mut selected: Vec<Option<Vec<u8>>> = Vec::new();
     for element in elements {
         for pattern in &options.get {
-            told.push(looked_up(call, pattern, &element, &mut room)?.map(Cow::into_owned));
+            selected.push(look_up(call, pattern, &element, &mut budget)?.map(Cow::into_owned));
         }
         if options.get.is_empty() {
-            told.push(Some(element));
+            selected.push(Some(element));
         }
     }
     let Some(destination) = options.destination else {
-        call.reply.array(told.len());
-        told.iter().for_each(|value| call.reply.bulk_or_nil(value.as_deref()));
+        call.reply.array(selected.len());
+        selected.iter().for_each(|value| call.reply.bulk_or_nil(value.as_deref()));
         return Ok(());
     };
     let key = KeyRef {
@@ -179,23 +183,24 @@ fn sort_into(call: &mut Call<'_>, stores: bool) -> Answer {
     };
     call.tables.remove(key.table, key.hash, key.name);
     call.tables.edit_list(key, |list| {
-        told.iter()
+        selected
+            .iter()
             .for_each(|value| list.push(ListEnd::Back, value.as_deref().unwrap_or_default()));
     })?;
-    call.reply.count(told.len());
+    call.reply.count(selected.len());
     Ok(())
 }
 
-/// An element, and what it is compared by.
+/// An element with its sort weight.
 struct Sorted {
     element: Vec<u8>,
     weight: Weight,
 }
 
-/// What an element is compared by.
+/// The value by which an element is sorted.
 enum Weight {
     Number(f64),
-    /// Nothing where there is no such key.
+    /// A string weight, or `None` if the weight key is missing.
     Text(Option<Vec<u8>>),
     /// The element itself.
     Own,
@@ -214,14 +219,14 @@ impl Sorted {
     }
 }
 
-/// The elements that are told, in their order.
+/// Returns the sorted elements that `LIMIT` selects.
 fn sorted(
     call: &mut Call<'_>,
     options: &SortOptions<'_>,
-    room: &mut usize,
+    budget: &mut usize,
 ) -> Result<Vec<Vec<u8>>, CommandError> {
     let (mut elements, is_set) = elements(call)?;
-    let told = options.told(elements.len());
+    let selected = options.selected(elements.len());
     let (mut by, mut alpha) = (options.by, options.alpha);
     if by.is_some_and(|by| !by.contains(&b'*')) {
         if !is_set || options.destination.is_none() {
@@ -233,9 +238,10 @@ fn sorted(
             } else if options.descending {
                 elements.reverse();
             }
-            return Ok(elements.drain(told).collect());
+            return Ok(elements.drain(selected).collect());
         }
-        // The order of a set is that of a table: it is not to be written down.
+        // A set's order depends on its hash table, so sort it to make the stored result
+        // deterministic.
         (by, alpha) = (None, true);
     }
     if is_set {
@@ -251,7 +257,7 @@ fn sorted(
                 0.0
             })),
             Some(pattern) => {
-                let found = looked_up(call, pattern, &element, room)?;
+                let found = look_up(call, pattern, &element, budget)?;
                 match found {
                     found if alpha => Weight::Text(found.map(Cow::into_owned)),
                     None => Weight::Number(0.0),
@@ -271,11 +277,11 @@ fn sorted(
         true => sorted.sort_by(|one, other| other.order(one)),
         false => sorted.sort_by(|one, other| one.order(other)),
     }
-    Ok(sorted.drain(told).map(|sorted| sorted.element).collect())
+    Ok(sorted.drain(selected).map(|sorted| sorted.element).collect())
 }
 
-/// The elements of the first key, in the order of the collection; and whether that is a set, which has
-/// none.
+/// Returns the elements of the first key in the collection's order, and whether the collection is a
+/// set, which has no defined order.
 fn elements(call: &mut Call<'_>) -> Result<(Vec<Vec<u8>>, bool), WrongType> {
     let Some(item) = call.get() else { return Ok((Vec::new(), false)) };
     let value = item.value();
@@ -298,17 +304,19 @@ fn elements(call: &mut Call<'_>) -> Result<(Vec<Vec<u8>>, bool), WrongType> {
     }
 }
 
-/// What a pattern tells of an element: the element for `#`, else what the key holds that has the
-/// element in place of the pattern's `*`, or a field of it that follows `->`. It is taken off the room
-/// that is left for all of them.
+/// Resolves a `BY` or `GET` pattern for an element, and deducts the result's size from the byte
+/// budget `budget`.
+///
+/// The pattern `#` yields the element itself. Otherwise the element replaces the pattern's `*` to
+/// form a key, and the result is that key's string, or the hash field named after `->`.
 ///
 /// # Errors
-/// When there is none left.
-fn looked_up<'a>(
+/// Returns an error if the budget is exhausted.
+fn look_up<'a>(
     call: &mut Call<'_>,
     pattern: &[u8],
     element: &'a [u8],
-    room: &mut usize,
+    budget: &mut usize,
 ) -> Result<Option<Cow<'a, [u8]>>, CommandError> {
     let found = found(call, pattern, element);
     // Building a long key name counts too: it is repeated for every element and pattern.
@@ -317,8 +325,8 @@ fn looked_up<'a>(
     let bytes = size_of::<Vec<u8>>()
         + found.as_ref().map_or(0, |found| found.len())
         + name.saturating_sub(FREE_NAME_BYTES);
-    match room.checked_sub(bytes) {
-        Some(left) => *room = left,
+    match budget.checked_sub(bytes) {
+        Some(left) => *budget = left,
         None => return Err(refusal_text(&Refusal::TooLong).into()),
     }
     Ok(found)
@@ -345,7 +353,8 @@ fn found<'a>(call: &mut Call<'_>, pattern: &[u8], element: &'a [u8]) -> Option<C
     Some(found.into())
 }
 
-/// The number that a text is to C's `strtod`, if it is one and a double can hold it.
+/// Parses a number as C's `strtod` does. Returns `None` for invalid input, NaN, overflow and
+/// underflow.
 fn number(text: &[u8]) -> Option<f64> {
     if text.is_empty() {
         return Some(0.0);

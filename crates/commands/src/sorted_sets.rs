@@ -1,5 +1,5 @@
-//! Commands on sorted sets: members one by one, by rank, and from the ends. Those on ranges are in
-//! [`ranges`], those that combine several in [`combination`].
+//! Sorted set commands. This module handles individual members, ranks and pops. Range commands are
+//! in [`ranges`], and set operations are in [`combination`].
 
 mod combination;
 mod ranges;
@@ -8,15 +8,15 @@ mod steps;
 pub(super) use steps::OPERATIONS;
 
 use super::double;
-use super::lists::few_elements;
+use super::lists::estimate_element_bytes;
 use super::reply::Reply;
-use super::scan::{ElementScan, answer_elements};
+use super::scan::{ElementScan, write_scan_reply};
 use super::spec::{
-    ANSWERS_VALUES, CommandGroup, DENYOOM, Doc, FAST, GOES_THROUGH, KEY, MOVABLE_KEYS, NO_KEYS,
-    READONLY, Spec, Split, TWO_KEYS, WRITE, counted, counted_behind_destination, data, in_steps,
-    reaching,
+    CommandGroup, DENYOOM, Doc, FAST, KEY, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES,
+    SCANS_VALUES, Spec, Split, TWO_KEYS, WRITE, counted, counted_after_destination, data,
+    data_with_keys, in_steps,
 };
-use super::{Answer, Call, CommandError, NOT_AN_INTEGER, SYNTAX, fallible};
+use super::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, fallible};
 use combination::{zdiff, zdiffstore, zinter, zintercard, zinterstore, zunion, zunionstore};
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
@@ -41,10 +41,10 @@ const fn doc(
 }
 
 const READS: u32 = READONLY | FAST;
-const LISTS: u32 = READONLY | ANSWERS_VALUES;
-/// What combines sorted sets goes through them.
-const COMBINES: u32 = LISTS | GOES_THROUGH | MOVABLE_KEYS;
-const STORES: u32 = WRITE | DENYOOM | GOES_THROUGH;
+const LISTS: u32 = READONLY | RETURNS_VALUES;
+/// The flags of the commands that combine sorted sets, which scan their inputs.
+const COMBINES: u32 = LISTS | SCANS_VALUES | MOVABLE_KEYS;
+const STORES: u32 = WRITE | DENYOOM | SCANS_VALUES;
 
 const LOG: &str = "O(log(N)) with N the number of members";
 const PART: &str = "O(log(N)+M) with N the number of members and M that of those in the range";
@@ -97,35 +97,36 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.2.0", PART, "Removes the members with scores in a range.", "key min max") },
     Spec { name: "zremrangebylex", arity: 4, flags: WRITE, keys: KEY, run: data(249, fallible!(zremrangebylex), Split::Single),
         doc: doc("2.8.9", PART, "Removes the members in a range of members, where all scores are the same.", "key min max") },
-    Spec { name: "zpopmin", arity: -2, flags: WRITE | FAST | ANSWERS_VALUES, keys: KEY, run: data(250, fallible!(zpopmin), Split::Single),
+    Spec { name: "zpopmin", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(250, fallible!(zpopmin), Split::Single),
         doc: doc("5.0.0", "O(M*log(N)) with N the number of members and M that of those taken", "Takes the members with the least scores out of a sorted set.", "key [count]") },
-    Spec { name: "zpopmax", arity: -2, flags: WRITE | FAST | ANSWERS_VALUES, keys: KEY, run: data(251, fallible!(zpopmax), Split::Single),
+    Spec { name: "zpopmax", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(251, fallible!(zpopmax), Split::Single),
         doc: doc("5.0.0", "O(M*log(N)) with N the number of members and M that of those taken", "Takes the members with the greatest scores out of a sorted set.", "key [count]") },
-    Spec { name: "zmpop", arity: -4, flags: WRITE | ANSWERS_VALUES | MOVABLE_KEYS, keys: NO_KEYS, run: in_steps(reaching(252, fallible!(zmpop), Split::Gather, counted::<0>), &steps::POP_FIRST),
+    Spec { name: "zmpop", arity: -4, flags: WRITE | RETURNS_VALUES | MOVABLE_KEYS, keys: NO_KEYS, run: in_steps(data_with_keys(252, fallible!(zmpop), Split::Gather, counted::<0>), &steps::POP_FIRST),
         doc: doc("7.0.0", "O(K+M*log(N)) with K the number of keys, N that of the members and M that of those taken", "Takes members out of the first of several sorted sets that has any.",
             "numkeys key [key ...] MIN | MAX [COUNT count]") },
     Spec { name: "zrandmember", arity: -2, flags: LISTS, keys: KEY, run: data(253, fallible!(zrandmember), Split::Single),
         doc: doc("6.2.0", "O(M*log(N)) with N the number of members and M that of those named", "Names members of a sorted set by chance.", "key [count [WITHSCORES]]") },
-    Spec { name: "zscan", arity: -3, flags: READONLY | GOES_THROUGH, keys: KEY, run: data(254, fallible!(zscan), Split::Single),
+    Spec { name: "zscan", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(254, fallible!(zscan), Split::Single),
         doc: doc("2.8.0", "O(1) a call, O(N) a whole scan", "Lists the members of a sorted set with their scores, a few at a time.", "key cursor [MATCH pattern] [COUNT count]") },
-    Spec { name: "zunion", arity: -3, flags: COMBINES, keys: NO_KEYS, run: reaching(255, fallible!(zunion), Split::Gather, counted::<0>),
+    Spec { name: "zunion", arity: -3, flags: COMBINES, keys: NO_KEYS, run: data_with_keys(255, fallible!(zunion), Split::Gather, counted::<0>),
         doc: doc("6.2.0", ALL, "Lists the members of several sorted sets.", OPTIONS) },
-    Spec { name: "zinter", arity: -3, flags: COMBINES, keys: NO_KEYS, run: reaching(256, fallible!(zinter), Split::Gather, counted::<0>),
+    Spec { name: "zinter", arity: -3, flags: COMBINES, keys: NO_KEYS, run: data_with_keys(256, fallible!(zinter), Split::Gather, counted::<0>),
         doc: doc("6.2.0", ALL, "Lists the members that several sorted sets have in common.", OPTIONS) },
-    Spec { name: "zdiff", arity: -3, flags: COMBINES, keys: NO_KEYS, run: reaching(257, fallible!(zdiff), Split::Gather, counted::<0>),
+    Spec { name: "zdiff", arity: -3, flags: COMBINES, keys: NO_KEYS, run: data_with_keys(257, fallible!(zdiff), Split::Gather, counted::<0>),
         doc: doc("6.2.0", ALL, "Lists the members of the first sorted set that the others do not have.", "numkeys key [key ...] [WITHSCORES]") },
-    Spec { name: "zunionstore", arity: -4, flags: STORES | MOVABLE_KEYS, keys: KEY, run: reaching(258, fallible!(zunionstore), Split::Gather, counted_behind_destination),
+    Spec { name: "zunionstore", arity: -4, flags: STORES | MOVABLE_KEYS, keys: KEY, run: data_with_keys(258, fallible!(zunionstore), Split::Gather, counted_after_destination),
         doc: doc("2.0.0", ALL, "Stores the members of several sorted sets.", STORE_OPTIONS) },
-    Spec { name: "zinterstore", arity: -4, flags: STORES | MOVABLE_KEYS, keys: KEY, run: reaching(259, fallible!(zinterstore), Split::Gather, counted_behind_destination),
+    Spec { name: "zinterstore", arity: -4, flags: STORES | MOVABLE_KEYS, keys: KEY, run: data_with_keys(259, fallible!(zinterstore), Split::Gather, counted_after_destination),
         doc: doc("2.0.0", ALL, "Stores the members that several sorted sets have in common.", STORE_OPTIONS) },
-    Spec { name: "zdiffstore", arity: -4, flags: STORES | MOVABLE_KEYS, keys: KEY, run: reaching(260, fallible!(zdiffstore), Split::Gather, counted_behind_destination),
+    Spec { name: "zdiffstore", arity: -4, flags: STORES | MOVABLE_KEYS, keys: KEY, run: data_with_keys(260, fallible!(zdiffstore), Split::Gather, counted_after_destination),
         doc: doc("6.2.0", ALL, "Stores the members of the first sorted set that the others do not have.", "destination numkeys key [key ...]") },
-    Spec { name: "zintercard", arity: -3, flags: READONLY | GOES_THROUGH | MOVABLE_KEYS, keys: NO_KEYS, run: reaching(261, fallible!(zintercard), Split::Gather, counted::<0>),
+    Spec { name: "zintercard", arity: -3, flags: READONLY | SCANS_VALUES | MOVABLE_KEYS, keys: NO_KEYS, run: data_with_keys(261, fallible!(zintercard), Split::Gather, counted::<0>),
         doc: doc("7.0.0", ALL, "Counts the members that several sorted sets have in common.", "numkeys key [key ...] [LIMIT limit]") },
 ];
 
-/// About how many bytes the operation answers with, where its sorted sets hold what `values` tells.
-pub(super) fn bytes_answered(
+/// Estimates the reply size of a sorted set operation in bytes. `values` returns the total size of
+/// its sorted sets.
+pub(super) fn estimate_reply_bytes(
     name: &str,
     args: Args<'_>,
     values: &mut dyn FnMut() -> usize,
@@ -136,7 +137,8 @@ pub(super) fn bytes_answered(
         "zpopmin" | "zpopmax" => number(1).unwrap_or(1),
         "bzpopmin" | "bzpopmax" => 1,
         "zrandmember" => number(1).unwrap_or(1).saturating_abs(),
-        // The last word, or one that is no number.
+        // `COUNT` is the last argument if present. Otherwise that argument is not a number, and the
+        // count is 1.
         "zmpop" | "bzmpop" => {
             number(args.len().saturating_sub(1)).filter(|_| args.len() > 3).unwrap_or(1)
         }
@@ -144,7 +146,7 @@ pub(super) fn bytes_answered(
             (_, _, Some(limit)) if number(limit + 2).is_some_and(|count| count >= 0) => {
                 number(limit + 2).unwrap_or(0)
             }
-            // By rank, and not by score.
+            // Only a range by rank determines the number of members. A range by score does not.
             (Some(start), Some(stop), None)
                 if args.len() < 5 && (start < 0) == (stop < 0) && name.ends_with("range") =>
             {
@@ -153,31 +155,31 @@ pub(super) fn bytes_answered(
             _ => return values(),
         },
     };
-    few_elements(members, values)
+    estimate_element_bytes(members, values)
 }
 
 pub(super) const NOT_A_FLOAT: &str = "ERR value is not a valid float";
 
-/// How `ZADD` treats what is there.
+/// The options of `ZADD`.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Adding {
-    /// Only new members.
+pub(super) struct ZaddOptions {
+    /// Whether to only add new members.
     pub(super) nx: bool,
-    /// Only members that are there.
+    /// Whether to only update existing members.
     pub(super) xx: bool,
-    /// Of those that are there, only such whose score becomes greater.
+    /// Whether to update an existing member only if its score increases.
     gt: bool,
-    /// Or less.
+    /// Whether to update an existing member only if its score decreases.
     lt: bool,
-    /// Count those changed, too.
+    /// Whether the reply counts changed members as well as added ones.
     pub(super) ch: bool,
-    /// The score is added to the one that is there, and the sum is answered.
+    /// Whether to add to the existing score and reply with the sum.
     incr: bool,
 }
 
-impl Adding {
-    /// Takes a word for an option; whether it is one.
-    fn take(&mut self, word: &[u8]) -> bool {
+impl ZaddOptions {
+    /// Sets the option that `word` names. Returns false if `word` is not an option.
+    fn parse_option(&mut self, word: &[u8]) -> bool {
         let options: [(&[u8], &mut bool); 6] = [
             (b"nx", &mut self.nx),
             (b"xx", &mut self.xx),
@@ -194,8 +196,8 @@ impl Adding {
         !(self.nx || self.xx || self.gt || self.lt || self.incr)
     }
 
-    /// Gives a member a score, if that is wanted. Returns the score that it had and the one that it has
-    /// now, nothing if it was left as it is.
+    /// Sets a member's score if the options allow it. Returns the old and new scores, or `None` if
+    /// the options prevented the update.
     fn apply(
         self,
         set: &mut SortedSetMut<'_>,
@@ -227,10 +229,10 @@ impl Adding {
     }
 }
 
-fn zadd(call: &mut Call<'_>) -> Answer {
+fn zadd(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
-    let (mut how, mut first) = (Adding::default(), 1);
-    while first < args.len() && how.take(args.get(first)) {
+    let (mut how, mut first) = (ZaddOptions::default(), 1);
+    while first < args.len() && how.parse_option(args.get(first)) {
         first += 1;
     }
     let words = args.len().saturating_sub(first);
@@ -246,28 +248,28 @@ fn zadd(call: &mut Call<'_>) -> Answer {
     if how.incr && words > 2 {
         return Err("ERR INCR option supports a single increment-element pair".into());
     }
-    // All are read before the first is added.
+    // Parse all scores first, so that an invalid one changes nothing.
     let scores: Option<SmallVec<[f64; 4]>> =
         (first..args.len()).step_by(2).map(|at| double::parse(args.get(at))).collect();
     let scores = scores.ok_or(NOT_A_FLOAT)?;
     add(call, how, call.args.iter().skip(first + 1).step_by(2), &scores)
 }
 
-fn zincrby(call: &mut Call<'_>) -> Answer {
+fn zincrby(call: &mut Call<'_>) -> CommandResult {
     let increment = double::parse(call.args.get(1)).ok_or(NOT_A_FLOAT)?;
-    let how = Adding { incr: true, ..Adding::default() };
+    let how = ZaddOptions { incr: true, ..ZaddOptions::default() };
     add(call, how, call.args.iter().skip(2), &[increment])
 }
 
-/// Adds members, as many as there are scores.
+/// Adds each member with its corresponding score, and writes the `ZADD` reply.
 pub(super) fn add<'m>(
     call: &mut Call<'_>,
-    how: Adding,
+    how: ZaddOptions,
     members: impl Iterator<Item = &'m [u8]>,
     scores: &[f64],
-) -> Answer {
+) -> CommandResult {
     let (mut added, mut changed, mut last) = (0, 0, None);
-    call.tables.edit_sorted_set(call.key(), |set| -> Answer {
+    call.tables.edit_sorted_set(call.key(), |set| -> CommandResult {
         for (member, &score) in members.zip(scores) {
             last = how.apply(set, member, score)?;
             match last {
@@ -286,7 +288,7 @@ pub(super) fn add<'m>(
     Ok(())
 }
 
-fn zrem(call: &mut Call<'_>) -> Answer {
+fn zrem(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let removed = call.tables.edit_sorted_set(call.key(), |set| {
         args.iter().skip(1).filter(|member| set.remove(member).is_some()).count()
@@ -295,42 +297,42 @@ fn zrem(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn zcard(call: &mut Call<'_>) -> Answer {
+fn zcard(call: &mut Call<'_>) -> CommandResult {
     let members = call.tables.sorted_set(call.key())?.len();
     call.reply.count(members);
     Ok(())
 }
 
-fn answer_score(reply: &mut Reply<'_>, score: Option<f64>) {
+fn reply_score(reply: &mut Reply<'_>, score: Option<f64>) {
     match score {
         Some(score) => reply.double(score),
         None => reply.nil(),
     }
 }
 
-fn zscore(call: &mut Call<'_>) -> Answer {
+fn zscore(call: &mut Call<'_>) -> CommandResult {
     let score = call.tables.sorted_set(call.key())?.score(call.args.get(1));
-    answer_score(&mut call.reply, score);
+    reply_score(&mut call.reply, score);
     Ok(())
 }
 
-fn zmscore(call: &mut Call<'_>) -> Answer {
+fn zmscore(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let set = call.tables.sorted_set(call.key())?;
     call.reply.array(args.len().saturating_sub(1));
-    args.iter().skip(1).for_each(|member| answer_score(&mut call.reply, set.score(member)));
+    args.iter().skip(1).for_each(|member| reply_score(&mut call.reply, set.score(member)));
     Ok(())
 }
 
-fn zrank(call: &mut Call<'_>) -> Answer {
-    answer_rank(call, |rank, _| rank)
+fn zrank(call: &mut Call<'_>) -> CommandResult {
+    reply_rank(call, |rank, _| rank)
 }
 
-fn zrevrank(call: &mut Call<'_>) -> Answer {
-    answer_rank(call, |rank, members| members - 1 - rank)
+fn zrevrank(call: &mut Call<'_>) -> CommandResult {
+    reply_rank(call, |rank, members| members - 1 - rank)
 }
 
-fn answer_rank(call: &mut Call<'_>, count: impl Fn(usize, usize) -> usize) -> Answer {
+fn reply_rank(call: &mut Call<'_>, count: impl Fn(usize, usize) -> usize) -> CommandResult {
     let set = call.tables.sorted_set(call.key())?;
     match set.rank(call.args.get(1)) {
         Some(rank) => call.reply.count(count(rank, set.len())),
@@ -339,9 +341,9 @@ fn answer_rank(call: &mut Call<'_>, count: impl Fn(usize, usize) -> usize) -> An
     Ok(())
 }
 
-/// Answers with a list of so many members, and with their scores if these are asked for: RESP3 has pairs,
-/// RESP2 one flat list.
-fn answer_members<M: Deref<Target = [u8]>>(
+/// Writes an array of `count` members, with their scores if `with_scores` is set. RESP3 nests each
+/// member and score in a pair, while RESP2 uses a flat array.
+fn reply_members<M: Deref<Target = [u8]>>(
     reply: &mut Reply<'_>,
     count: usize,
     with_scores: bool,
@@ -360,17 +362,21 @@ fn answer_members<M: Deref<Target = [u8]>>(
     }
 }
 
-/// Puts members in the place of whatever the first argument's key holds, and answers their number.
-fn store(call: &mut Call<'_>, members: &[(Vec<u8>, f64)]) -> Answer {
+/// Replaces the value of the first key with these members, and replies with their number.
+fn store(call: &mut Call<'_>, members: &[(Vec<u8>, f64)]) -> CommandResult {
     store_at(call, call.key(), members)
 }
 
-/// Puts members in the place of whatever a key holds, and answers their number.
-pub(super) fn store_at(call: &mut Call<'_>, key: KeyRef<'_>, members: &[(Vec<u8>, f64)]) -> Answer {
+/// Replaces the value of `key` with these members, and replies with their number.
+pub(super) fn store_at(
+    call: &mut Call<'_>,
+    key: KeyRef<'_>,
+    members: &[(Vec<u8>, f64)],
+) -> CommandResult {
     call.tables.remove(key.table, key.hash, key.name);
     let longest = members.iter().map(|(member, _)| member.len()).max().unwrap_or(0);
     call.tables.edit_sorted_set(key, |set| {
-        set.make_room(members.len(), longest);
+        set.reserve(members.len(), longest);
         for (member, score) in members {
             set.insert(member, *score);
         }
@@ -382,14 +388,14 @@ pub(super) fn store_at(call: &mut Call<'_>, key: KeyRef<'_>, members: &[(Vec<u8>
 /// An end of a sorted set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ScoreEnd {
-    /// The least scores.
+    /// The lowest scores.
     Min,
-    /// The greatest.
+    /// The highest scores.
     Max,
 }
 
 impl ScoreEnd {
-    /// The end that a word names.
+    /// Parses `MIN` or `MAX`.
     pub(super) fn read(word: &[u8]) -> Option<ScoreEnd> {
         match word {
             _ if word.eq_ignore_ascii_case(b"min") => Some(ScoreEnd::Min),
@@ -399,14 +405,14 @@ impl ScoreEnd {
     }
 }
 
-/// Members that were taken out, with their scores, from the end on.
+/// Popped members with their scores, in pop order.
 pub(super) type Popped = Vec<(Vec<u8>, f64)>;
 
-/// Takes up to `count` members from an end of the first sorted set that has any, of those under the
-/// arguments in `keys`. Returns which one it was; nothing if all are empty.
+/// Pops up to `count` members from the first non-empty sorted set among the arguments at `keys`.
+/// Returns its argument index and the members, or `None` if all are empty.
 ///
 /// # Errors
-/// When a key before it, or its own, holds something else.
+/// Returns `WRONGTYPE` if a key of another type comes before the first non-empty sorted set.
 pub(super) fn pop_first(
     call: &mut Call<'_>,
     keys: Range<usize>,
@@ -436,8 +442,8 @@ pub(super) fn pop_first(
     Ok(None)
 }
 
-/// Answers with a key's name and what was taken out of it, in pairs: the reply of `ZMPOP`.
-pub(super) fn answer_popped(reply: &mut Reply<'_>, key: &[u8], popped: &Popped) {
+/// Writes the reply of `ZMPOP`: the key, and an array of member-score pairs.
+pub(super) fn reply_popped(reply: &mut Reply<'_>, key: &[u8], popped: &Popped) {
     reply.array(2);
     reply.bulk(key);
     reply.array(popped.len());
@@ -448,15 +454,15 @@ pub(super) fn answer_popped(reply: &mut Reply<'_>, key: &[u8], popped: &Popped) 
     }
 }
 
-fn zpopmin(call: &mut Call<'_>) -> Answer {
+fn zpopmin(call: &mut Call<'_>) -> CommandResult {
     pop(call, ScoreEnd::Min)
 }
 
-fn zpopmax(call: &mut Call<'_>) -> Answer {
+fn zpopmax(call: &mut Call<'_>) -> CommandResult {
     pop(call, ScoreEnd::Max)
 }
 
-fn pop(call: &mut Call<'_>, end: ScoreEnd) -> Answer {
+fn pop(call: &mut Call<'_>, end: ScoreEnd) -> CommandResult {
     let args = call.args;
     let count = match args.len() {
         1 => None,
@@ -473,9 +479,9 @@ fn pop(call: &mut Call<'_>, end: ScoreEnd) -> Answer {
     }
     let popped = pop_first(call, 0..1, end, count.unwrap_or(1))?;
     let popped = popped.map(|(_, popped)| popped).unwrap_or_default();
-    // Without a count there is one member at most, and no pairs in RESP3 either.
+    // Without a count, the reply holds at most one member and is flat even in RESP3.
     if count.is_some() {
-        answer_members(&mut call.reply, popped.len(), true, popped.into_iter());
+        reply_members(&mut call.reply, popped.len(), true, popped.into_iter());
     } else {
         call.reply.array(2 * popped.len());
         for (member, score) in popped {
@@ -486,18 +492,18 @@ fn pop(call: &mut Call<'_>, end: ScoreEnd) -> Answer {
     Ok(())
 }
 
-/// The words of `ZMPOP`, and of its like that blocks, from the number of keys on.
+/// The parsed arguments of `ZMPOP` and `BZMPOP`, from `numkeys` onwards.
 pub(super) struct PopOptions {
-    /// How many keys follow their number.
+    /// The number of keys.
     pub(super) keys: usize,
-    /// From which end members are taken.
+    /// The end to pop from.
     pub(super) end: ScoreEnd,
-    /// How many at most.
+    /// The maximum number of members to pop.
     pub(super) count: usize,
 }
 
 impl PopOptions {
-    /// Reads the arguments from `at` on, where the number of keys stands.
+    /// Parses the arguments, starting with `numkeys` at index `at`.
     pub(super) fn read(args: Args<'_>, at: usize) -> Result<PopOptions, CommandError> {
         let positive =
             |word| parse_int(word).and_then(|n| usize::try_from(n).ok()).filter(|n| *n > 0);
@@ -523,19 +529,19 @@ impl PopOptions {
     }
 }
 
-fn zmpop(call: &mut Call<'_>) -> Answer {
+fn zmpop(call: &mut Call<'_>) -> CommandResult {
     let PopOptions { keys, end, count } = PopOptions::read(call.args, 0)?;
     match pop_first(call, 1..keys + 1, end, count)? {
-        Some((index, popped)) => answer_popped(&mut call.reply, call.args.get(index), &popped),
+        Some((index, popped)) => reply_popped(&mut call.reply, call.args.get(index), &popped),
         None => call.reply.nil_array(),
     }
     Ok(())
 }
 
-/// Members named at once by `ZRANDMEMBER` with a negative count.
-const NAMED_MAX: u64 = 1 << 20;
+/// The maximum number of members that `ZRANDMEMBER` returns for a negative count.
+const RANDOM_MEMBERS_MAX: u64 = 1 << 20;
 
-fn zrandmember(call: &mut Call<'_>) -> Answer {
+fn zrandmember(call: &mut Call<'_>) -> CommandResult {
     let (args, key, hasher) = (call.args, call.key(), call.tables.hasher());
     let count = match args.len() {
         1 => None,
@@ -555,20 +561,20 @@ fn zrandmember(call: &mut Call<'_>) -> Answer {
     if with_scores && wanted > i64::MAX as u64 / 2 {
         return Err("ERR value is out of range".into());
     }
-    let dice = call.tables.throw();
+    let seed = call.tables.random();
     let set = call.tables.sorted_set(key)?;
-    let throw = |nth: u64| hasher.hash(&(dice ^ nth).to_le_bytes());
+    let random = |nth: u64| hasher.hash(&(seed ^ nth).to_le_bytes());
     let members = set.len() as u64;
-    let pick = |nth: u64| set.at((throw(nth) % members.max(1)) as usize);
+    let pick = |nth: u64| set.at((random(nth) % members.max(1)) as usize);
     match count {
         None => call.reply.bulk_or_nil(pick(0).as_ref().map(|(member, _)| &**member)),
         Some(_) if members == 0 || wanted == 0 => call.reply.array(0),
         Some(..0) => {
-            if wanted > NAMED_MAX {
+            if wanted > RANDOM_MEMBERS_MAX {
                 return Err("ERR value is out of range".into());
             }
-            call.reply.repeats();
-            answer_members(
+            call.reply.limit_repetition();
+            reply_members(
                 &mut call.reply,
                 wanted as usize,
                 with_scores,
@@ -576,26 +582,27 @@ fn zrandmember(call: &mut Call<'_>) -> Answer {
             );
         }
         Some(_) if wanted >= members => {
-            answer_members(&mut call.reply, set.len(), with_scores, set.iter());
+            reply_members(&mut call.reply, set.len(), with_scores, set.iter());
         }
         Some(_) => {
-            // Each set of ranks is as likely as the others (Bentley and Floyd 1987).
+            // Floyd's sampling algorithm makes every set of ranks equally likely (Bentley and Floyd
+            // 1987).
             let mut ranks = BTreeSet::new();
             for last in members - wanted..members {
-                let rank = throw(last) % (last + 1);
+                let rank = random(last) % (last + 1);
                 let is_new = ranks.insert(rank);
                 if !is_new {
                     ranks.insert(last);
                 }
             }
             let named = members_at(set, ranks.into_iter().map(|rank| rank as usize));
-            answer_members(&mut call.reply, wanted as usize, with_scores, named);
+            reply_members(&mut call.reply, wanted as usize, with_scores, named);
         }
     }
     Ok(())
 }
 
-/// The members at some ranks that only grow.
+/// Returns the members at `ranks`, which must be strictly increasing.
 fn members_at<'a>(
     set: SortedSetRef<'a>,
     ranks: impl Iterator<Item = usize>,
@@ -608,20 +615,21 @@ fn members_at<'a>(
     })
 }
 
-/// Integers up to here Redis stores as such in a small sorted set, and `ZSCAN` shows with all their digits.
+/// The largest integral score that Redis stores as an integer in a small sorted set. `ZSCAN` prints
+/// all digits of such scores.
 const WHOLE_MAX: f64 = (i64::MAX / 2) as f64;
 
-fn zscan(call: &mut Call<'_>) -> Answer {
+fn zscan(call: &mut Call<'_>) -> CommandResult {
     let set = call.tables.sorted_set(call.key());
     let Some(scan) = ElementScan::read(call.args, || Ok(set?.is_empty()))? else {
-        answer_elements(&mut call.reply, 0, 0, &[]);
+        write_scan_reply(&mut call.reply, 0, 0, &[]);
         return Ok(());
     };
     let (set, mut found, mut replies) = (set?, 0, Vec::new());
     let is_small = matches!(set, SortedSetRef::Packed(_));
     let mut reply = Reply::new(&mut replies, false);
     let next = set.scan(scan.cursor, scan.count, &mut |member, score| {
-        if !scan.wants(member) {
+        if !scan.matches(member) {
             return;
         }
         reply.bulk(member);
@@ -632,6 +640,6 @@ fn zscan(call: &mut Call<'_>) -> Answer {
         }
         found += 2;
     });
-    answer_elements(&mut call.reply, next, found, &replies);
+    write_scan_reply(&mut call.reply, next, found, &replies);
     Ok(())
 }

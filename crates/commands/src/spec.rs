@@ -1,20 +1,21 @@
-//! The command table: one row of data a command.
+//! The command table, with one [`Spec`] per command.
 //!
-//! A row says everything that there is to know of a command: how many words it takes, which of them
-//! are keys, what it does to them, how it is served when they lie in several partitions, and what
-//! `COMMAND DOCS` tells of it. The rows lie beside the functions they name, a file a group; this
-//! file ties them together and finds a row by name or by code. Both indexes are built by the
-//! compiler, so a name or a code that is given twice does not compile.
+//! A spec holds the command's arity, key positions, flags and handler, its strategy for keys in
+//! several partitions, and its `COMMAND DOCS` entry. Each command group defines its specs in the
+//! module that holds its handlers. This module joins the groups and looks up specs by name or by
+//! opcode.
+//!
+//! Both indexes are built at compile time, so a duplicate name or opcode is a compile error.
 
 use super::Call;
 use super::acl::{self, AclCommand};
 use super::argv::Argv;
-use super::client::{Client, Then};
-use super::facts::Facts;
+use super::client::{Client, SessionAction};
 use super::node_query::NodeQuery;
 use super::pubsub::PubSubCall;
 use super::reply::Reply;
 use super::scripts::{Callee, ScriptCommand};
+use super::stats::NodeStats;
 use super::{
     admin, bits, blocking, catalog, cluster, connection, dump, effects, eventual, geo, hashes,
     hyperloglog, keys, latency, lcs, lists, object, pubsub, rename, scan, scripts, server, sets,
@@ -27,7 +28,7 @@ use quorate_store::number::parse_int;
 use quorate_store::tables::Access;
 use std::ops::Range;
 
-/// All rows, a slice a group.
+/// The specs of all client commands, one slice per module.
 const GROUPS: [&[Spec]; 27] = [
     connection::COMMANDS,
     server::COMMANDS,
@@ -58,7 +59,7 @@ const GROUPS: [&[Spec]; 27] = [
     acl::COMMANDS,
 ];
 
-/// Operations that no client can name.
+/// The specs of internal operations, which clients cannot call by name.
 const OPERATIONS: [&[Spec]; 6] = [
     scripts::OPERATIONS,
     effects::OPERATIONS,
@@ -68,103 +69,110 @@ const OPERATIONS: [&[Spec]; 6] = [
     sorted_sets::OPERATIONS,
 ];
 
-/// A command's row.
+/// The specification of one command: an entry of the command table.
 #[derive(Debug)]
 pub struct Spec {
-    /// Its name in small letters; a subcommand's without its container's.
+    /// The name in lower case. A subcommand's name does not include its container's name.
     pub name: &'static str,
-    /// How many words it takes, its name included; negative for "at least so many".
+    /// The number of arguments, including the command name. A negative value `-n` means at least
+    /// `n`.
     pub arity: i16,
-    /// What it does, as bits.
+    /// The command's flag bits, such as [`WRITE`].
     pub flags: Flags,
-    /// Which of its words are keys.
+    /// The positions of the key arguments.
     pub keys: Keys,
-    /// How it runs.
+    /// The handler, and where it runs.
     pub run: Run,
-    /// What people are told of it.
+    /// The user-facing documentation.
     pub doc: Doc,
 }
 
-/// What `COMMAND DOCS` tells.
+/// A command's entry in `COMMAND DOCS`.
 #[derive(Clone, Copy, Debug)]
 pub struct Doc {
-    /// The chapter it belongs to.
+    /// The group in the command reference.
     pub group: CommandGroup,
-    /// The version of Redis that had it first.
+    /// The Redis version that introduced the command.
     pub since: &'static str,
-    /// How long it takes.
+    /// The time complexity.
     pub complexity: &'static str,
-    /// What it does, in a sentence.
+    /// A one-sentence description.
     pub summary: &'static str,
-    /// What follows its name, as one would type it.
+    /// The syntax of the arguments after the command name.
     pub syntax: &'static str,
 }
 
-/// A command's bits: see the constants of this module.
+/// A set of command flags. The constants of this module define the bits.
 pub type Flags = u32;
 
-/// May change data.
+/// The command may modify data.
 pub const WRITE: Flags = 1 << 0;
-/// Looks at data only.
+/// The command only reads data.
 pub const READONLY: Flags = 1 << 1;
-/// May need memory.
+/// The command may allocate memory, so it is rejected when memory is full.
 pub const DENYOOM: Flags = 1 << 2;
-/// For administrators.
+/// The command is administrative.
 pub const ADMIN: Flags = 1 << 3;
-/// Not inside scripts.
+/// The command is not allowed in scripts.
 pub const NOSCRIPT: Flags = 1 << 4;
-/// Answered while the node is not ready yet.
+/// The command is allowed before the node is ready.
 pub const LOADING: Flags = 1 << 5;
-/// Answered by replicas with stale data.
+/// The command is allowed on a replica with stale data.
 pub(crate) const STALE: Flags = 1 << 6;
-/// Takes constant or logarithmic time.
+/// The command takes constant or logarithmic time.
 pub const FAST: Flags = 1 << 7;
-/// Needs no authentication.
+/// The command is allowed before authentication.
 pub const NO_AUTH: Flags = 1 << 8;
-/// Answered while a script runs too long.
+/// The command is allowed while a script has exceeded its time limit.
 pub(crate) const ALLOW_BUSY: Flags = 1 << 9;
-/// Not inside transactions.
+/// The command is not allowed in a `MULTI` transaction.
 pub const NO_MULTI: Flags = 1 << 10;
-/// In the access category of dangerous commands without being for administrators. Not shown as a
-/// flag.
+/// Adds a command without [`ADMIN`] to the ACL category `@dangerous`. Hidden from `COMMAND`.
 pub(crate) const DANGEROUS: Flags = 1 << 11;
-/// In the access category of the key space without being of the group. Not shown as a flag.
+/// Adds a command outside the generic group to the ACL category `@keyspace`. Hidden from `COMMAND`.
 pub(crate) const KEYSPACE: Flags = 1 << 12;
-/// In the access category of connections without being of the group. Not shown as a flag.
+/// Adds a command outside the connection group to the ACL category `@connection`. Hidden from
+/// `COMMAND`.
 pub(crate) const CONNECTION: Flags = 1 << 13;
 
-/// In the access category of administrators without the flag. Not shown as a flag.
+/// Adds a command without [`ADMIN`] to the ACL categories `@admin` and `@dangerous`. Hidden from
+/// `COMMAND`.
 pub(crate) const ADMINISTRATION: Flags = 1 << 14;
-/// In the access category of scripts. Not shown as a flag.
+/// Adds a command to the ACL category `@scripting`. Hidden from `COMMAND`.
 pub(crate) const SCRIPTING: Flags = 1 << 15;
-/// In the access categories of what can be sorted, instead of its group's. Not shown as a flag.
+/// Puts a command in the ACL categories `@list`, `@set` and `@sortedset` instead of `@keyspace`.
+/// Hidden from `COMMAND`.
 pub(crate) const SORTS: Flags = 1 << 16;
-/// Which words are keys depends on the others.
+/// The key positions depend on the other arguments.
 pub(crate) const MOVABLE_KEYS: Flags = 1 << 17;
-/// Not in the slow log.
+/// The command is excluded from the slow log.
 pub(crate) const SKIP_SLOWLOG: Flags = 1 << 18;
 
-/// Its reply may be as long as the values of its keys. Not shown as a flag.
-pub(crate) const ANSWERS_VALUES: Flags = 1 << 19;
-/// May make a value longer by more than its own arguments. Not shown as a flag.
-pub(crate) const STRETCHES: Flags = 1 << 20;
+/// The reply may be as large as the values of the command's keys. Hidden from `COMMAND`.
+pub(crate) const RETURNS_VALUES: Flags = 1 << 19;
+/// The command may grow a value by more than the size of its arguments, as `SETRANGE` does. Hidden
+/// from `COMMAND`.
+pub(crate) const GROWS_VALUES: Flags = 1 << 20;
 
-/// Goes through all that its keys hold, however short its reply is. Not shown as a flag.
-pub(crate) const GOES_THROUGH: Flags = 1 << 21;
+/// The command may scan the whole values of its keys, even if its reply is short. Hidden from
+/// `COMMAND`.
+pub(crate) const SCANS_VALUES: Flags = 1 << 21;
 
-/// May wait for data.
+/// The command may block until data arrives.
 pub const BLOCKING: Flags = 1 << 22;
-/// About messages and their subscribers.
+/// The command belongs to pub/sub.
 pub(crate) const PUBSUB: Flags = 1 << 23;
-/// Shown to monitors before it runs, as Redis has it.
+/// `COMMAND` reports `skip_monitor`, which Redis sets on commands that it sends to `MONITOR`
+/// clients before they run.
 pub(crate) const SKIP_MONITOR: Flags = 1 << 24;
-/// May be given no keys at all.
+/// The command may be called without keys.
 pub(crate) const NO_MANDATORY_KEYS: Flags = 1 << 25;
 
-/// Depends on the block size of streams: see [`with_block_size`](crate::with_block_size). Not shown as a flag.
+/// The command depends on the block size of streams: see
+/// [`with_block_size`](crate::with_block_size). Hidden from `COMMAND`.
 pub const STREAM_BLOCKS: Flags = 1 << 30;
 
-/// The flags that `COMMAND` shows, in its order.
+/// The flags that `COMMAND` reports, in reply order.
 const FLAG_NAMES: [(Flags, &str); 17] = [
     (WRITE, "write"),
     (READONLY, "readonly"),
@@ -185,7 +193,7 @@ const FLAG_NAMES: [(Flags, &str); 17] = [
     (MOVABLE_KEYS, "movablekeys"),
 ];
 
-/// The chapters of the command reference.
+/// A group of commands in the command reference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommandGroup {
     /// Keys of any type.
@@ -206,31 +214,31 @@ pub enum CommandGroup {
     Stream,
     /// HyperLogLogs, which are strings.
     HyperLogLog,
-    /// Places on earth, which are sorted sets.
+    /// Geospatial indexes, which are stored as sorted sets.
     Geo,
-    /// The connection itself.
+    /// Connection management.
     Connection,
-    /// The server itself.
+    /// Server management.
     Server,
-    /// `MULTI` and what belongs to it.
+    /// `MULTI` and related commands.
     Transactions,
-    /// The cluster.
+    /// Cluster management.
     Cluster,
-    /// Messages.
+    /// Publish and subscribe.
     PubSub,
     /// Scripts and functions.
     Scripting,
 }
 
 impl CommandGroup {
-    /// Whether its commands are on values of elements.
+    /// Returns whether the group's commands operate on collection types.
     #[inline]
-    pub(crate) fn is_of_collections(self) -> bool {
+    pub(crate) fn is_collection(self) -> bool {
         use CommandGroup::{Geo, Hash, List, Set, SortedSet, Stream};
         matches!(self, Hash | List | Set | SortedSet | Stream | Geo)
     }
 
-    /// Its name in `COMMAND DOCS`.
+    /// Returns the group's name in `COMMAND DOCS`.
     pub fn name(self) -> &'static str {
         match self {
             CommandGroup::Generic => "generic",
@@ -253,15 +261,15 @@ impl CommandGroup {
     }
 }
 
-/// Which words of a command are keys, as Redis counts: the command's name is word 0, and a
-/// negative `last` counts from the end.
+/// The positions of a command's keys, in Redis's convention: the command name is at position 0, and
+/// a negative `last` counts from the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Keys {
-    /// The first key, 0 when there is none.
+    /// The position of the first key, or 0 if there are no keys.
     pub first: i16,
-    /// The last key.
+    /// The position of the last key.
     pub last: i16,
-    /// From one key to the next.
+    /// The distance between consecutive keys.
     pub step: i16,
 }
 
@@ -269,15 +277,15 @@ pub struct Keys {
 pub(crate) const NO_KEYS: Keys = Keys { first: 0, last: 0, step: 0 };
 /// One key, the first argument.
 pub const KEY: Keys = Keys { first: 1, last: 1, step: 1 };
-/// Two keys, the first arguments.
+/// Two keys, the first two arguments.
 pub(crate) const TWO_KEYS: Keys = Keys { first: 1, last: 2, step: 1 };
 /// Every argument is a key.
 pub(crate) const KEYS: Keys = Keys { first: 1, last: -1, step: 1 };
-/// Every other argument is a key.
+/// Alternating keys and values, starting with a key.
 pub(crate) const PAIRS: Keys = Keys { first: 1, last: -1, step: 2 };
 
 impl Keys {
-    /// The words that are keys in a request of `len` words.
+    /// Returns the key positions in a request of `len` arguments, including the command name.
     #[inline]
     pub fn positions(self, len: usize) -> impl Iterator<Item = usize> {
         let last = match self.last {
@@ -289,7 +297,7 @@ impl Keys {
         (first..end.max(first)).step_by(self.step.max(1) as usize).map(|at| at as usize)
     }
 
-    /// How many keys a request of `len` words has.
+    /// Returns the number of keys in a request of `len` arguments, including the command name.
     #[inline]
     pub fn count(self, len: usize) -> usize {
         match self {
@@ -299,9 +307,11 @@ impl Keys {
     }
 }
 
-/// Where an operation's keys are that follow their number, which is its argument at `at`. There are
-/// none if it is no number, or greater than what follows. Their command's row has
-/// [`MOVABLE_KEYS`] and [`NO_KEYS`], and its reach visits them.
+/// Returns the indexes of the keys that follow the `numkeys` argument at index `at`. The range is
+/// empty if `numkeys` is not a valid count or exceeds the number of remaining arguments.
+///
+/// The spec of such a command has [`MOVABLE_KEYS`] and [`NO_KEYS`], and lists its keys through a
+/// [`VisitKeysFn`].
 pub(super) fn counted_keys(args: Args<'_>, at: usize) -> Range<usize> {
     let number = if at < args.len() { parse_int(args.get(at)) } else { None };
     let number = number.and_then(|number| usize::try_from(number).ok());
@@ -311,167 +321,182 @@ pub(super) fn counted_keys(args: Args<'_>, at: usize) -> Range<usize> {
     }
 }
 
-/// A function that runs where the data lies.
+/// A handler that runs in the partition that holds the data.
 pub type DataFn = fn(&mut Call<'_>);
 
-/// A function that runs in the session.
-pub type SessionFn = fn(&mut Client, &Facts, Argv<'_>, &mut Reply<'_>) -> Then;
+/// A handler that runs in the session.
+pub type SessionFn = fn(&mut Client, &NodeStats, Argv<'_>, &mut Reply<'_>) -> SessionAction;
 
-/// A function that runs in the session and says what it asks of the whole node; nothing if it has
-/// answered by itself.
-pub type NodeFn = fn(&Client, &Facts, Argv<'_>, &mut Reply<'_>) -> Option<NodeQuery>;
+/// A handler that runs in the session and returns a node-wide query, or `None` if it has already
+/// written the reply.
+pub type NodeFn = fn(&Client, &NodeStats, Argv<'_>, &mut Reply<'_>) -> Option<NodeQuery>;
 
-/// How a command runs.
+/// A command's handler, and where it runs.
 #[derive(Debug)]
 pub enum Run {
-    /// Inside the partitions that hold its keys.
+    /// Runs in the partitions that hold the command's keys.
     Data(Data),
-    /// In the session: it needs no data.
+    /// Runs in the session, without access to data.
     Session(SessionFn),
-    /// In the session: it begins or ends a transaction.
+    /// Runs in the session and changes the state of its transaction.
     Control(Control),
-    /// In the session, which asks the other arbiters of its node.
+    /// Runs in the session, which queries all worker threads of the node.
     Node(NodeFn),
-    /// In the session, with the exchange of its arbiter.
+    /// Runs in the session, using the subscription table of its worker thread.
     PubSub(PubSubCall),
-    /// In the session, which finds scripts and has them run.
+    /// Runs in the session, which looks up scripts and dispatches them.
     Script(ScriptCommand),
-    /// In the session, with the users of the cluster.
+    /// Runs in the session, using the cluster's ACL users.
     Acl(AclCommand),
-    /// Its second word names the command proper.
+    /// A container such as `CONFIG`, whose first argument names a subcommand.
     Container {
-        /// The commands it holds.
+        /// The specs of the subcommands.
         subcommands: &'static [Spec],
-        /// What it does without a second word, if it takes none.
+        /// The handler for a call without a subcommand, if the container allows that.
         bare: Option<SessionFn>,
     },
 }
 
-/// What a command does to the connection's transaction.
+/// A command that controls the connection's transaction.
 #[derive(Clone, Copy, Debug)]
 pub enum Control {
-    /// Commands are queued from now on.
+    /// Starts queuing commands.
     Multi,
-    /// The queued commands are executed.
+    /// Executes the queued commands.
     Exec,
-    /// They are forgotten.
+    /// Discards the queued commands.
     Discard,
-    /// The next transaction depends on keys: an operation reads their versions.
+    /// Makes the next transaction conditional on keys. The operation reads their versions.
     Watch(Data),
-    /// It depends on none any more: an operation says so to their partitions.
+    /// Stops watching all keys. The operation releases the watches in their partitions.
     Unwatch(Data),
 }
 
-/// A command that works on data.
+/// The execution details of a command that accesses data.
 #[derive(Clone, Copy, Debug)]
 pub struct Data {
-    /// Its number in batches and logs: never changed, never given again.
+    /// The opcode in batches and logs. An opcode must never change or be reused.
     pub code: OpCode,
-    /// What it does inside one partition.
+    /// The handler that runs the command within one partition.
     pub run: DataFn,
-    /// How it is served when its keys lie in several.
+    /// The strategy for keys in several partitions.
     pub split: Split,
-    /// The keys it touches, where its row's positions do not tell them all.
-    pub reach: Option<ReachFn>,
-    /// How it is served in [`Split::Gather`] without gathering what its keys hold.
+    /// A function that lists the command's keys, if the spec's key positions cannot describe them
+    /// all.
+    pub visit_keys: Option<VisitKeysFn>,
+    /// A two-step form of a [`Split::Gather`] command that avoids transferring whole values.
     pub steps: Option<&'static Steps>,
 }
 
-/// A command on keys of several partitions that needs to know little of them: each is asked something
-/// under its lock, and then does its part.
+/// The two-step form of a cross-partition command that needs only a small part of each value.
+///
+/// The first step locks the keys and runs a read query on each. The second step decides from the
+/// results which operations each partition runs. For example, `LMOVE` reads one element, then pops
+/// it from the source and pushes it to the destination.
 #[derive(Debug)]
 pub struct Steps {
-    /// Asks: for each question its key, and an operation that reads. None at all where the arguments make
-    /// no sense.
-    pub ask: AskFn,
-    /// Concludes from the answers: writes the reply, and says what follows. The first answer that is an
-    /// error is the reply without asking.
+    /// Emits the queries, each a key and a read-only operation. Emits none if the arguments are
+    /// invalid.
+    pub query: QueryFn,
+    /// Writes the reply from the query results, and emits the follow-up operations. The results may
+    /// include errors, which this function must handle.
     pub conclude: ConcludeFn,
 }
 
-/// Tells the questions of a command: a key, an operation's code, its arguments.
-pub type AskFn = fn(Args<'_>, &mut dyn FnMut(&[u8], OpCode, &[&[u8]]));
+/// A function that emits a command's queries, each as a key, an opcode and arguments.
+pub type QueryFn = fn(Args<'_>, &mut dyn FnMut(&[u8], OpCode, &[&[u8]]));
 
-/// Takes arguments and answers, in the order of the questions' partitions; names what follows by the
-/// question whose key it is for.
+/// A function that takes a command's arguments and its query results, ordered by partition, and
+/// writes the reply. It emits each follow-up operation with the index of the query whose key the
+/// operation targets.
 pub type ConcludeFn =
     fn(Args<'_>, &[Answered<'_>], &mut Reply<'_>, &mut dyn FnMut(usize, OpCode, &[&[u8]]));
 
-/// Visits the keys that an operation on a table touches, each with its own table.
-pub type ReachFn = fn(TableIndex, Args<'_>, &mut dyn FnMut(TableIndex, &[u8]));
+/// A function that visits every key of an operation, with the key's table. The first parameter is
+/// the selected table.
+pub type VisitKeysFn = fn(TableIndex, Args<'_>, &mut dyn FnMut(TableIndex, &[u8]));
 
-/// How a command is served when its keys lie in several partitions.
+/// The strategy for running a command that may involve several partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Split {
-    /// It has one key.
+    /// The command has one key, so it is never split.
     Single,
-    /// One operation a key (with the words up to the next key), whose replies are merged.
+    /// The command becomes one operation per key, with the arguments up to the next key. The
+    /// replies are merged.
     PerKey(Merge),
-    /// Its result needs all of its keys together: they are locked and read where they lie, and
-    /// the command is evaluated in one place.
+    /// The result depends on all keys together. The keys are locked and read in their partitions,
+    /// and the command is evaluated on the coordinator.
     Gather,
-    /// Its keys stand behind the word `STREAMS`, each with an id further on: one operation a key, whose
-    /// replies are joined. If one of them fails none of them writes.
+    /// The keys follow the `STREAMS` keyword, and each has a matching ID after the key list. The
+    /// command becomes one operation per key, and the replies are concatenated. If one operation
+    /// fails, none writes.
     Streams,
-    /// Its cursor names the slot at which a walk through the partitions continues.
+    /// The command scans the partitions in order, from the slot encoded in its cursor.
     Scan,
-    /// It has no keys and goes from partition to partition, a bounded step at a time.
-    Walk,
-    /// It has no keys and asks the partition of the slot that its third word names.
+    /// The command has no keys and visits the partitions in turn, in steps of bounded work.
+    Iterate,
+    /// The command has no keys and goes to the partition that owns the slot in `argv[2]`.
     Slot,
-    /// It has no keys and asks the partition that its third word names, in no order with what
-    /// others do to its keys.
+    /// The command has no keys and goes to the partition numbered in `argv[2]`. It is not ordered
+    /// with respect to operations on that partition's keys.
     Partition,
-    /// It has no keys and asks every partition of some tables.
-    Everywhere {
-        /// Of which tables.
-        over: Over,
-        /// What becomes of the replies.
+    /// The command has no keys and goes to every partition of a set of tables.
+    AllPartitions {
+        /// The set of tables.
+        over: TableScope,
+        /// The rule for merging the replies.
         merge: Merge,
-        /// All partitions at one moment, or each at its own.
+        /// Whether the partitions are locked and run the command atomically. Otherwise each runs it
+        /// independently.
         locked: bool,
     },
 }
 
-/// The tables whose partitions a command asks.
+/// The tables whose partitions receive a keyless command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Over {
-    /// The one that the connection works on.
+pub enum TableScope {
+    /// The connection's selected table.
     Table,
-    /// All of them.
+    /// All tables.
     AllTables,
-    /// All except those that it names after `SKIP`.
+    /// All tables except those listed after `SKIP`.
     AllButSkipped,
-    /// The two that it names.
+    /// The two tables named in the arguments, as in `SWAPDB`.
     Two,
 }
 
-/// How the replies of a split command become one.
+/// The rule for merging the replies of a split command into one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Merge {
-    /// Each is an array of one: their elements in the order of the keys.
+    /// Concatenates one-element arrays in key order.
     Array,
-    /// Each is an integer: their sum.
+    /// Adds up integer replies.
     Sum,
-    /// They are the same: the first.
+    /// Returns the first reply, because all are identical.
     Status,
-    /// The last one.
+    /// Returns the last reply.
     Last,
-    /// Each is nil, or an array or a map with one stream: one with all of them, or nil.
+    /// Concatenates replies that are nil or hold one stream, as an array or a map. Returns nil if
+    /// all are nil.
     Streams,
 }
 
-/// A row's [`Run`] for a command on data.
+/// Returns the [`Run`] of a command that accesses data.
 pub(super) const fn data(code: u16, run: DataFn, split: Split) -> Run {
-    Run::Data(Data { code: OpCode(code), run, split, reach: None, steps: None })
+    Run::Data(Data { code: OpCode(code), run, split, visit_keys: None, steps: None })
 }
 
-/// As [`data`], for a command that touches more than the keys its row tells.
-pub(super) const fn reaching(code: u16, run: DataFn, split: Split, reach: ReachFn) -> Run {
-    Run::Data(Data { code: OpCode(code), run, split, reach: Some(reach), steps: None })
+/// Like [`data`], for a command whose key positions do not describe all its keys.
+pub(super) const fn data_with_keys(
+    code: u16,
+    run: DataFn,
+    split: Split,
+    reach: VisitKeysFn,
+) -> Run {
+    Run::Data(Data { code: OpCode(code), run, split, visit_keys: Some(reach), steps: None })
 }
 
-/// The same command with [`Steps`], for keys in several partitions.
+/// Adds [`Steps`] to a command, for use when its keys are in several partitions.
 pub(super) const fn in_steps(run: Run, steps: &'static Steps) -> Run {
     match run {
         Run::Data(data) => Run::Data(Data { steps: Some(steps), ..data }),
@@ -479,8 +504,8 @@ pub(super) const fn in_steps(run: Run, steps: &'static Steps) -> Run {
     }
 }
 
-/// The keys of a command that tells their number in its argument at `AT`, counted from 0, and names them
-/// behind it. A number that makes no sense tells of none.
+/// Visits the keys that follow the `numkeys` argument at the zero-based index `AT`. Visits none if
+/// `numkeys` is invalid.
 pub(super) fn counted<const AT: usize>(
     table: TableIndex,
     args: Args<'_>,
@@ -489,8 +514,8 @@ pub(super) fn counted<const AT: usize>(
     counted_keys(args, AT).for_each(|at| visit(table, args.get(at)));
 }
 
-/// As [`counted`], for a command that stores its result in its first argument.
-pub(super) fn counted_behind_destination(
+/// Like [`counted`], for a command whose first argument is a destination key.
+pub(super) fn counted_after_destination(
     table: TableIndex,
     args: Args<'_>,
     visit: &mut dyn FnMut(TableIndex, &[u8]),
@@ -500,47 +525,52 @@ pub(super) fn counted_behind_destination(
 }
 
 impl Spec {
-    /// Whether its arity admits a request of `len` words.
+    /// Returns whether the arity allows `len` arguments, including the command name.
     #[inline]
-    pub fn admits(&self, len: usize) -> bool {
+    pub fn accepts_arity(&self, len: usize) -> bool {
         let arity = usize::from(self.arity.unsigned_abs());
         if self.arity < 0 { len >= arity } else { len == arity }
     }
 
-    /// Whether a request of `len` words has whole pairs, if the command takes pairs. Redis looks at
-    /// that only when it executes a command: an odd MSET can be queued.
+    /// Returns false if the command takes key-value pairs and a request of `len` arguments has an
+    /// incomplete pair. Redis checks this only at execution, so `MULTI` queues an `MSET` with a
+    /// missing value.
     #[inline]
-    pub(crate) fn pairs_up(&self, len: usize) -> bool {
+    pub(crate) fn has_complete_pairs(&self, len: usize) -> bool {
         self.keys.step <= 1 || (len - 1).is_multiple_of(self.keys.step as usize)
     }
 
-    /// What it may do to the data.
+    /// Returns whether the command needs read or write access.
     #[inline]
     pub fn access(&self) -> Access {
         if self.flags & WRITE != 0 { Access::Write } else { Access::Read }
     }
 
-    /// How much of a partition it touches.
+    /// Returns how much of a partition the command accesses.
     #[inline]
     pub fn scope(&self) -> Scope {
         match &self.run {
-            Run::Data(Data { split: Split::Everywhere { locked: true, .. }, .. }) => {
+            Run::Data(Data { split: Split::AllPartitions { locked: true, .. }, .. }) => {
                 Scope::Partition
             }
             Run::Data(Data {
                 split:
-                    Split::Everywhere { locked: false, .. } | Split::Scan | Split::Walk | Split::Slot,
+                    Split::AllPartitions { locked: false, .. }
+                    | Split::Scan
+                    | Split::Iterate
+                    | Split::Slot,
                 ..
-            }) => Scope::Glance,
-            // Replicas are compared where no transaction is open: a leader applies commits early.
+            }) => Scope::PartitionRead,
+            // A leader applies commits before its followers do, so replicas are comparable only
+            // while no transaction is open.
             Run::Data(Data { split: Split::Partition, .. }) if self.name == "verify" => {
-                Scope::Glance
+                Scope::PartitionRead
             }
             _ => Scope::Keys,
         }
     }
 
-    /// What it does with data, if anything.
+    /// Returns the execution details if the command accesses data.
     #[inline]
     pub const fn data(&self) -> Option<Data> {
         match self.run {
@@ -549,7 +579,8 @@ impl Spec {
         }
     }
 
-    /// The operation that it sends to partitions, if any.
+    /// Returns the operation that the command sends to partitions, if any. Unlike [`Spec::data`],
+    /// this includes `UNWATCH`.
     pub const fn operation(&self) -> Option<Data> {
         match self.run {
             Run::Control(Control::Unwatch(data)) => Some(data),
@@ -557,9 +588,9 @@ impl Spec {
         }
     }
 
-    /// The operation that does the same where no destination is named: one that only reads, which no
-    /// log has to take.
-    pub(crate) fn reading(&self) -> Option<OpCode> {
+    /// Returns the opcode of the command's read-only variant, if it has one. A call without a
+    /// destination key uses that variant, so that it need not be logged.
+    pub(crate) fn read_only_code(&self) -> Option<OpCode> {
         let name: &[u8] = match self.name {
             "georadius" => b"georadius_ro",
             "georadiusbymember" => b"georadiusbymember_ro",
@@ -568,7 +599,7 @@ impl Spec {
         Some(lookup(name)?.data()?.code)
     }
 
-    /// Its subcommands.
+    /// Returns the subcommands, which are empty unless the command is a container.
     pub fn subcommands(&self) -> &'static [Spec] {
         match self.run {
             Run::Container { subcommands, .. } => subcommands,
@@ -576,7 +607,7 @@ impl Spec {
         }
     }
 
-    /// What it does in the session, if it needs no data.
+    /// Returns the handler if the command runs entirely in the session.
     #[inline]
     pub fn session(&self) -> Option<SessionFn> {
         match self.run {
@@ -591,18 +622,19 @@ impl Spec {
         }
     }
 
-    /// Whether it ends what the connection is in the midst of, so that `MULTI` does not queue it.
-    pub fn ends_all(&self) -> bool {
+    /// Returns whether the command is `QUIT` or `RESET`. Both end the connection's current state,
+    /// so `MULTI` does not queue them.
+    pub fn is_quit_or_reset(&self) -> bool {
         self.doc.group == CommandGroup::Connection && matches!(self.name, "quit" | "reset")
     }
 
-    /// Whether it is a subcommand of `CLIENT`.
-    pub fn is_about_clients(&self) -> bool {
+    /// Returns whether this is a subcommand of `CLIENT`.
+    pub fn is_client_subcommand(&self) -> bool {
         lookup(b"client")
             .is_some_and(|client| client.subcommands().iter().any(|sub| std::ptr::eq(sub, self)))
     }
 
-    /// What its first argument is, if it calls a script.
+    /// Returns how the first argument identifies the script, if the command calls one.
     #[inline]
     pub fn callee(&self) -> Option<Callee> {
         match self.run {
@@ -611,43 +643,44 @@ impl Spec {
         }
     }
 
-    /// Whether it writes, or calls a script that may. As in Redis, publishing a message and `PFCOUNT`
-    /// count as writes.
+    /// Returns whether the command writes, or calls a script that may write. As in Redis,
+    /// publishing a message and `PFCOUNT` count as writes.
     pub fn may_write(&self) -> bool {
         self.flags & WRITE != 0
             || self.callee().is_some() && self.flags & READONLY == 0
             || matches!(self.name, "publish" | "spublish" | "pfcount")
     }
 
-    /// Whether it is `MULTI`.
+    /// Returns whether the command is `MULTI`.
     pub fn begins_transaction(&self) -> bool {
         matches!(self.run, Run::Control(Control::Multi))
     }
 
-    /// Whether it is `EXEC`.
-    pub fn executes(&self) -> bool {
+    /// Returns whether the command is `EXEC`.
+    pub fn is_exec(&self) -> bool {
         matches!(self.run, Run::Control(Control::Exec))
     }
 
-    /// Whether it is `UNWATCH`, which has no effect inside a transaction.
-    pub fn run_is_unwatch(&self) -> bool {
+    /// Returns whether the command is `UNWATCH`, which has no effect inside a transaction.
+    pub fn is_unwatch(&self) -> bool {
         matches!(self.run, Run::Control(Control::Unwatch(_)))
     }
 
-    /// The names of its flags, as `COMMAND` shows them.
+    /// Returns the flag names that `COMMAND` reports.
     pub(crate) fn flag_names(&self) -> impl Iterator<Item = &'static str> {
         let flags = self.flags;
         FLAG_NAMES.iter().filter(move |(flag, _)| flags & flag != 0).map(|(_, name)| *name)
     }
 
-    /// Its access categories, as `COMMAND` shows them.
+    /// Returns the ACL categories that `COMMAND` reports.
     pub fn categories(&self) -> impl Iterator<Item = &'static str> {
         let has = |flag| self.flags & flag != 0;
-        // A container without work of its own is in no category but that of its speed.
+        // A container without its own handler is only in `@fast` or `@slow`.
         let works = !matches!(self.run, Run::Container { bare: None, .. });
         let group = |group| works && self.doc.group == group;
         let keyspace = group(CommandGroup::Generic) && !has(SORTS) || has(KEYSPACE);
-        // A right to read or write keys is no right to back up or inspect the cluster.
+        // Permission to read or write keys must not grant permission to back up or inspect the
+        // cluster.
         let of_keys = !group(CommandGroup::Cluster);
         let all = [
             (keyspace, "@keyspace"),
@@ -676,25 +709,25 @@ impl Spec {
     }
 }
 
-/// All commands, the groups end to end.
+/// Returns all top-level commands, group by group.
 pub fn all() -> impl Iterator<Item = &'static Spec> {
     ROWS.iter().copied()
 }
 
-/// The command with this name in letters of any size.
+/// Looks up a command by name, ignoring case.
 #[inline]
 pub fn lookup(name: &[u8]) -> Option<&'static Spec> {
-    let mut place = place_of(name);
+    let mut place = name_slot(name);
     loop {
         let spec = ROWS[usize::from(BY_NAME[place]).checked_sub(1)?];
         if spec.name.as_bytes().eq_ignore_ascii_case(name) {
             return Some(spec);
         }
-        place = (place + 1) % PLACES;
+        place = (place + 1) % NAME_SLOTS;
     }
 }
 
-/// The command or subcommand that a request names.
+/// Looks up the command or subcommand of a request.
 #[inline]
 pub fn find(argv: Argv<'_>) -> Option<&'static Spec> {
     let spec = lookup(argv.name())?;
@@ -704,14 +737,14 @@ pub fn find(argv: Argv<'_>) -> Option<&'static Spec> {
     spec.subcommands().iter().find(|sub| sub.name.as_bytes().eq_ignore_ascii_case(argv.get(1)))
 }
 
-/// The command on data with this code.
+/// Looks up an operation by opcode.
 #[inline]
 pub fn by_code(code: OpCode) -> Option<(&'static Spec, Data)> {
     let spec = (*BY_CODE.get(usize::from(code.0))?)?;
     Some((spec, spec.operation()?))
 }
 
-/// A command's whole name: a subcommand's begins with its container's.
+/// Returns a command's full name, such as `config|get` for a subcommand.
 pub fn full_name(spec: &Spec) -> String {
     let within = |row: &&&Spec| row.subcommands().iter().any(|sub| std::ptr::eq(sub, spec));
     match ROWS.iter().find(within) {
@@ -746,22 +779,23 @@ const ROWS_CONST: [&Spec; ROWS_LEN] = {
     rows
 };
 
-/// Places in the index of names: several a name, so that most names, and most words that are no
-/// names, are decided at the first place.
-const PLACES: usize = 1024;
+/// The number of slots in the name index. There are at least four per name, so most hits and misses
+/// need only one probe.
+const NAME_SLOTS: usize = 1024;
 
-/// The row of each name, plus one, in open addressing.
-static BY_NAME: [u16; PLACES] = {
-    assert!(ROWS_LEN * 4 <= PLACES, "the index of names is too full: enlarge PLACES");
-    let mut index = [0; PLACES];
+/// The name index, an open-addressing hash table. A slot holds an index into `ROWS` plus one, or 0
+/// if it is empty.
+static BY_NAME: [u16; NAME_SLOTS] = {
+    assert!(ROWS_LEN * 4 <= NAME_SLOTS, "the index of names is too full: enlarge PLACES");
+    let mut index = [0; NAME_SLOTS];
     let mut row = 0;
     while row < ROWS_LEN {
         let name = ROWS_CONST[row].name.as_bytes();
-        let mut place = place_of(name);
+        let mut place = name_slot(name);
         while index[place] != 0 {
             let other = ROWS_CONST[index[place] as usize - 1].name.as_bytes();
             assert!(!same(name, other), "a command's name is given twice");
-            place = (place + 1) % PLACES;
+            place = (place + 1) % NAME_SLOTS;
         }
         index[place] = row as u16 + 1;
         row += 1;
@@ -769,10 +803,10 @@ static BY_NAME: [u16; PLACES] = {
     index
 };
 
-/// Codes are below this.
+/// The exclusive upper bound on opcodes.
 pub const CODES: usize = 512;
 
-/// The row of each code, those of subcommands among them.
+/// The spec of each opcode, including subcommands and internal operations.
 static BY_CODE: [Option<&Spec>; CODES] = BY_CODE_CONST;
 
 const BY_CODE_CONST: [Option<&Spec>; CODES] = {
@@ -801,8 +835,8 @@ const BY_CODE_CONST: [Option<&Spec>; CODES] = {
     index
 };
 
-/// The row of a code, at compile time.
-pub(super) const fn row_of(code: usize) -> Option<&'static Spec> {
+/// Looks up the spec of an opcode at compile time.
+pub(super) const fn spec_of(code: usize) -> Option<&'static Spec> {
     BY_CODE_CONST[code]
 }
 
@@ -829,11 +863,13 @@ pub(super) const fn same(a: &[u8], b: &[u8]) -> bool {
     true
 }
 
-/// Where the search for a name begins. Its first and last eight bytes decide, with the bit set
-/// that tells small letters from capitals: words that differ in nothing else meet, and the
-/// comparison parts those that are not the same.
+/// Returns the first slot to probe for a name.
+///
+/// The hash covers the length and the first and last eight bytes, with the ASCII lower-case bit set
+/// so that it ignores case. This also makes some different names collide, and the caller's
+/// comparison separates them.
 #[inline]
-const fn place_of(name: &[u8]) -> usize {
+const fn name_slot(name: &[u8]) -> usize {
     const SMALL: u64 = 0x2020_2020_2020_2020;
     let (head, tail) = match *name {
         [a, b, c, d, e, f, g, h, ..] => {
@@ -852,9 +888,9 @@ const fn place_of(name: &[u8]) -> usize {
         [] => (0, 0),
     };
     let word = (head | SMALL) ^ (tail | SMALL).rotate_left(29) ^ ((name.len() as u64) << 58);
-    // Fibonacci hashing (Knuth, volume 3, section 6.4): the product's upper bits are the mixed
-    // ones.
-    (word.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - PLACES.trailing_zeros())) as usize
+    // Fibonacci hashing (Knuth, volume 3, section 6.4): the upper bits of the product are the best
+    // mixed.
+    (word.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - NAME_SLOTS.trailing_zeros())) as usize
 }
 
 #[cfg(test)]
@@ -862,7 +898,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_row_is_found_by_name_and_code() {
+    fn every_spec_is_found_by_name_and_code() {
         for spec in all() {
             let capitals = spec.name.to_ascii_uppercase();
             for name in [spec.name, &capitals] {
@@ -872,7 +908,8 @@ mod tests {
                 assert!(std::ptr::eq(by_code(data.code).unwrap().0, spec), "{}", spec.name);
             }
         }
-        // The last three become names when their bit for small letters is set.
+        // The inputs with control characters match command names once the ASCII lower-case bit is
+        // set.
         for name in ["", "g", "gett", "get ", "mse\u{14}", "nosuchcommand", "\u{07}et", "G\u{05}T"]
         {
             assert!(lookup(name.as_bytes()).is_none(), "{name}");
@@ -882,7 +919,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_agree_with_themselves() {
+    fn specs_are_consistent() {
         for spec in all().flat_map(|spec| std::iter::once(spec).chain(spec.subcommands())) {
             let name = spec.name;
             assert!(!spec.doc.summary.is_empty() && spec.doc.summary.ends_with('.'), "{name}");
@@ -890,7 +927,7 @@ mod tests {
             assert_eq!(name, name.to_ascii_lowercase());
             assert_ne!(spec.arity, 0, "{name}");
             let Some(data) = spec.data() else {
-                // Channels of shards are keys to clients that send them to their nodes.
+                // Shard channels are declared as keys so that cluster clients can route by them.
                 let names_shards = spec.flags & PUBSUB != 0;
                 assert!(spec.keys == NO_KEYS || names_shards, "{name} has keys and no data");
                 continue;
@@ -904,14 +941,14 @@ mod tests {
                 Split::Single => assert_eq!(spec.keys.count(9), 1, "{name}"),
                 Split::PerKey(_) => assert_eq!(spec.keys.last, -1, "{name}"),
                 Split::Gather => {
-                    assert!(spec.keys.count(9) > 0 || data.reach.is_some(), "{name}");
+                    assert!(spec.keys.count(9) > 0 || data.visit_keys.is_some(), "{name}");
                 }
-                Split::Streams => assert!(data.reach.is_some(), "{name}"),
+                Split::Streams => assert!(data.visit_keys.is_some(), "{name}"),
                 Split::Slot
                 | Split::Partition
                 | Split::Scan
-                | Split::Walk
-                | Split::Everywhere { .. } => {
+                | Split::Iterate
+                | Split::AllPartitions { .. } => {
                     assert_eq!(spec.keys, NO_KEYS, "{name}");
                 }
             }
@@ -919,7 +956,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_stay_what_logs_hold() {
+    fn opcodes_are_stable() {
         let mut codes: Vec<(u16, String)> = Vec::new();
         for spec in all().flat_map(|spec| std::iter::once(spec).chain(spec.subcommands())) {
             if let Some(data) = spec.operation() {
@@ -940,7 +977,7 @@ mod tests {
     }
 
     #[test]
-    fn key_positions_count_as_redis_counts() {
+    fn key_positions_match_redis() {
         let positions = |keys: Keys, len| keys.positions(len).collect::<Vec<_>>();
         assert!(positions(NO_KEYS, 3).is_empty());
         assert_eq!(positions(KEY, 3), [1]);

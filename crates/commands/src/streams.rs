@@ -1,8 +1,10 @@
-//! Commands on streams: entries, and the words that all of these commands share. What reads several
-//! streams is in [`read`], consumer groups in [`groups`], and what is told of a stream in [`info`].
+//! Stream commands. This module handles entries and the argument parsing that all stream commands
+//! share. Multi-stream reads are in [`read`], consumer groups in [`groups`], and `XINFO` in
+//! [`info`].
 //!
-//! An id that a client leaves to the server comes from the stamp of the operation, so it is the same on
-//! every replica. The same goes for the size of blocks, which the operation carries ([`with_block_size`]).
+//! An auto-generated entry ID is derived from the operation's timestamp, so it is the same on every
+//! replica. The block size is also the same, because the operation carries it
+//! ([`with_block_size`]).
 
 mod groups;
 mod info;
@@ -11,10 +13,12 @@ pub(super) mod read;
 use super::argv::{Argv, ArgvBuf};
 use super::reply::Reply;
 use super::spec::{
-    ANSWERS_VALUES, BLOCKING, CommandGroup, DENYOOM, Doc, FAST, KEY, Keys, LOADING, MOVABLE_KEYS,
-    NO_KEYS, READONLY, Run, STALE, STREAM_BLOCKS, Spec, Split, WRITE, data, reaching,
+    BLOCKING, CommandGroup, DENYOOM, Doc, FAST, KEY, Keys, LOADING, MOVABLE_KEYS, NO_KEYS,
+    READONLY, RETURNS_VALUES, Run, STALE, STREAM_BLOCKS, Spec, Split, WRITE, data, data_with_keys,
 };
-use super::{Answer, Call, CommandError, NOT_AN_INTEGER, SYNTAX, fallible, wrong_arity_text};
+use super::{
+    Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, fallible, wrong_arity_text,
+};
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
@@ -29,10 +33,10 @@ const fn doc(
     Doc { group: CommandGroup::Stream, since, complexity, summary, syntax }
 }
 
-/// The key is the word behind the subcommand.
-const BEHIND_SUBCOMMAND: Keys = Keys { first: 2, last: 2, step: 1 };
+/// One key, which follows the subcommand.
+const KEY_AFTER_SUBCOMMAND: Keys = Keys { first: 2, last: 2, step: 1 };
 
-const READS: u32 = BLOCKING | MOVABLE_KEYS | ANSWERS_VALUES;
+const READS: u32 = BLOCKING | MOVABLE_KEYS | RETURNS_VALUES;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
@@ -41,9 +45,9 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "xadd", arity: -5, flags: WRITE | DENYOOM | FAST | STREAM_BLOCKS, keys: KEY, run: data(290, fallible!(xadd), Split::Single),
         doc: doc("5.0.0", "O(1), and O(N) with N the number of entries that are trimmed", "Adds an entry to a stream.",
             "key [NOMKSTREAM] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]") },
-    Spec { name: "xautoclaim", arity: -6, flags: WRITE | FAST | ANSWERS_VALUES, keys: KEY, run: data(306, fallible!(groups::xautoclaim), Split::Single),
+    Spec { name: "xautoclaim", arity: -6, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(306, fallible!(groups::xautoclaim), Split::Single),
         doc: doc("6.2.0", "O(1) if COUNT is small", "Gives a consumer entries that are pending for long.", "key group consumer min-idle-time start [COUNT count] [JUSTID]") },
-    Spec { name: "xclaim", arity: -6, flags: WRITE | FAST | ANSWERS_VALUES, keys: KEY, run: data(305, fallible!(groups::xclaim), Split::Single),
+    Spec { name: "xclaim", arity: -6, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(305, fallible!(groups::xclaim), Split::Single),
         doc: doc("5.0.0", "O(N log(M)) with N the number of ids and M that of pending entries", "Gives a consumer entries that are pending.",
             "key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]") },
     Spec { name: "xdel", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(291, fallible!(xdel), Split::Single),
@@ -57,15 +61,15 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "xpending", arity: -3, flags: READONLY, keys: KEY, run: data(307, fallible!(groups::xpending), Split::Single),
         doc: doc("5.0.0", "O(N) with N the number of entries looked at", "Tells which entries are pending in a group.",
             "key group [[IDLE min-idle-time] start end count [consumer]]") },
-    Spec { name: "xrange", arity: -4, flags: READONLY | ANSWERS_VALUES, keys: KEY, run: data(293, fallible!(xrange), Split::Single),
+    Spec { name: "xrange", arity: -4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(293, fallible!(xrange), Split::Single),
         doc: doc("5.0.0", "O(log(N)+M) with N the number of entries and M that of those returned", "Reads the entries between two ids.", "key start end [COUNT count]") },
-    Spec { name: "xread", arity: -4, flags: READONLY | READS, keys: NO_KEYS, run: reaching(295, fallible!(read::xread), Split::Streams, read::reach),
+    Spec { name: "xread", arity: -4, flags: READONLY | READS, keys: NO_KEYS, run: data_with_keys(295, fallible!(read::xread), Split::Streams, read::visit_keys),
         doc: doc("5.0.0", "O(N) with N the number of entries returned", "Reads the entries of streams behind ids, and may wait for them.",
             "[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]") },
-    Spec { name: "xreadgroup", arity: -7, flags: WRITE | READS, keys: NO_KEYS, run: reaching(303, fallible!(read::xreadgroup), Split::Streams, read::reach),
+    Spec { name: "xreadgroup", arity: -7, flags: WRITE | READS, keys: NO_KEYS, run: data_with_keys(303, fallible!(read::xreadgroup), Split::Streams, read::visit_keys),
         doc: doc("5.0.0", "O(N) with N the number of entries returned", "Delivers entries of streams to a consumer of a group, and may wait for them.",
             "GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] id [id ...]") },
-    Spec { name: "xrevrange", arity: -4, flags: READONLY | ANSWERS_VALUES, keys: KEY, run: data(294, fallible!(xrevrange), Split::Single),
+    Spec { name: "xrevrange", arity: -4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(294, fallible!(xrevrange), Split::Single),
         doc: doc("5.0.0", "O(log(N)+M) with N the number of entries and M that of those returned", "Reads the entries between two ids, the last one first.", "key end start [COUNT count]") },
     Spec { name: "xsetid", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(297, fallible!(xsetid), Split::Single),
         doc: doc("5.0.0", "O(1)", "Sets what a stream remembers of its entries.", "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]") },
@@ -75,37 +79,38 @@ pub(super) const COMMANDS: &[Spec] = &[
 
 #[rustfmt::skip]
 const XGROUP: &[Spec] = &[
-    Spec { name: "create", arity: -5, flags: WRITE | DENYOOM, keys: BEHIND_SUBCOMMAND, run: data(298, fallible!(groups::create), Split::Single),
+    Spec { name: "create", arity: -5, flags: WRITE | DENYOOM, keys: KEY_AFTER_SUBCOMMAND, run: data(298, fallible!(groups::create), Split::Single),
         doc: doc("5.0.0", "O(1)", "Creates a group.", "key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]") },
-    Spec { name: "createconsumer", arity: 5, flags: WRITE | DENYOOM, keys: BEHIND_SUBCOMMAND, run: data(299, fallible!(groups::create_consumer), Split::Single),
+    Spec { name: "createconsumer", arity: 5, flags: WRITE | DENYOOM, keys: KEY_AFTER_SUBCOMMAND, run: data(299, fallible!(groups::create_consumer), Split::Single),
         doc: doc("6.2.0", "O(1)", "Creates a consumer of a group.", "key group consumer") },
-    Spec { name: "delconsumer", arity: 5, flags: WRITE, keys: BEHIND_SUBCOMMAND, run: data(300, fallible!(groups::delete_consumer), Split::Single),
+    Spec { name: "delconsumer", arity: 5, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(300, fallible!(groups::delete_consumer), Split::Single),
         doc: doc("5.0.0", "O(N) with N the number of its pending entries", "Removes a consumer of a group.", "key group consumer") },
-    Spec { name: "destroy", arity: 4, flags: WRITE, keys: BEHIND_SUBCOMMAND, run: data(301, fallible!(groups::destroy), Split::Single),
+    Spec { name: "destroy", arity: 4, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(301, fallible!(groups::destroy), Split::Single),
         doc: doc("5.0.0", "O(N) with N the number of its pending entries", "Removes a group.", "key group") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(groups::help),
         doc: doc("5.0.0", "O(1)", "Lists the subcommands.", "") },
-    Spec { name: "setid", arity: -5, flags: WRITE, keys: BEHIND_SUBCOMMAND, run: data(302, fallible!(groups::set_id), Split::Single),
+    Spec { name: "setid", arity: -5, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(302, fallible!(groups::set_id), Split::Single),
         doc: doc("5.0.0", "O(1)", "Sets which entries a group was delivered.", "key group <id | $> [ENTRIESREAD entries-read]") },
 ];
 
 #[rustfmt::skip]
 const XINFO: &[Spec] = &[
-    Spec { name: "consumers", arity: 4, flags: READONLY, keys: BEHIND_SUBCOMMAND, run: data(308, fallible!(info::consumers), Split::Single),
+    Spec { name: "consumers", arity: 4, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(308, fallible!(info::consumers), Split::Single),
         doc: doc("5.0.0", "O(N) with N the number of consumers", "Lists the consumers of a group.", "key group") },
-    Spec { name: "groups", arity: 3, flags: READONLY, keys: BEHIND_SUBCOMMAND, run: data(309, fallible!(info::groups), Split::Single),
+    Spec { name: "groups", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(309, fallible!(info::groups), Split::Single),
         doc: doc("5.0.0", "O(N) with N the number of groups", "Lists the groups of a stream.", "key") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(info::help),
         doc: doc("5.0.0", "O(1)", "Lists the subcommands.", "") },
-    Spec { name: "stream", arity: -3, flags: READONLY | ANSWERS_VALUES, keys: BEHIND_SUBCOMMAND, run: data(310, fallible!(info::stream), Split::Single),
+    Spec { name: "stream", arity: -3, flags: READONLY | RETURNS_VALUES, keys: KEY_AFTER_SUBCOMMAND, run: data(310, fallible!(info::stream), Split::Single),
         doc: doc("5.0.0", "O(1)", "Tells what there is to know of a stream.", "key [FULL [COUNT count]]") },
 ];
 
-/// An entry is taken for so long where the replies of operations are foreseen.
+/// The assumed size of an entry in bytes, for estimating reply sizes.
 const ENTRY_BYTES: usize = 1 << 10;
 
-/// About how many bytes of streams the operation answers with, where they hold what `values` tells.
-pub(super) fn bytes_answered(
+/// Estimates the reply size of a stream operation in bytes. `values` returns the total size of its
+/// streams.
+pub(super) fn estimate_reply_bytes(
     name: &str,
     args: Args<'_>,
     values: &mut dyn FnMut() -> usize,
@@ -134,11 +139,11 @@ const INVALID_START: &str = "ERR invalid start ID for the interval";
 const INVALID_END: &str = "ERR invalid end ID for the interval";
 const NO_SUCH_KEY: &str = "ERR no such key";
 
-/// The longest id that Redis looks at.
+/// The maximum length in bytes of an ID that Redis parses.
 const ID_BYTES_MAX: usize = 127;
 
-/// A number without sign as C's `strtoull` reads it, which is how Redis reads the parts of an id that
-/// are not written as it would write them.
+/// Parses one part of an ID. Like Redis, falls back to the rules of C's `strtoull` if the text is
+/// not a canonical integer.
 fn parse_part(text: &[u8]) -> Option<u64> {
     if let Some(number) = parse_int(text) {
         return u64::try_from(number).ok();
@@ -158,8 +163,8 @@ fn parse_part(text: &[u8]) -> Option<u64> {
     Some(if negative { number.wrapping_neg() } else { number })
 }
 
-/// An id as a client writes it: `ms-seq`, or `ms` alone, which leaves the number to `seq`. With a star
-/// in its place there is no number.
+/// Parses an ID into its milliseconds and sequence number. The forms are `ms-seq`, `ms` alone,
+/// which uses the default `seq`, and `ms-*`, which yields `None` for the sequence number.
 fn parse_partial_id(word: &[u8], seq: u64) -> Result<(u64, Option<u64>), &'static str> {
     let word = word.split(|byte| *byte == 0).next().unwrap_or_default();
     let read = || {
@@ -177,7 +182,7 @@ fn parse_partial_id(word: &[u8], seq: u64) -> Result<(u64, Option<u64>), &'stati
     (word.len() <= ID_BYTES_MAX).then(read).flatten().ok_or(INVALID_ID)
 }
 
-/// An id in full, but for its number, which may be left to `seq`.
+/// Parses an ID of the form `ms-seq`, or `ms` alone, which uses the default `seq`.
 pub(super) fn parse_id(word: &[u8], seq: u64) -> Result<EntryId, &'static str> {
     match parse_partial_id(word, seq)? {
         (ms, Some(seq)) => Ok(EntryId { ms, seq }),
@@ -185,7 +190,7 @@ pub(super) fn parse_id(word: &[u8], seq: u64) -> Result<EntryId, &'static str> {
     }
 }
 
-/// An id, or `-` and `+` for the least and the greatest.
+/// Parses an ID, and also accepts `-` for the smallest ID and `+` for the largest.
 fn parse_any_id(word: &[u8], seq: u64) -> Result<EntryId, &'static str> {
     match word {
         b"-" => Ok(EntryId::MIN),
@@ -194,7 +199,7 @@ fn parse_any_id(word: &[u8], seq: u64) -> Result<EntryId, &'static str> {
     }
 }
 
-/// The first id of a range. A bracket before it leaves it out.
+/// Parses the start of a range into an inclusive bound. A leading `(` excludes the given ID.
 fn parse_start(word: &[u8]) -> Result<EntryId, &'static str> {
     match word {
         [b'(', id @ ..] if !id.is_empty() => parse_id(id, 0)?.next().ok_or(INVALID_START),
@@ -202,7 +207,7 @@ fn parse_start(word: &[u8]) -> Result<EntryId, &'static str> {
     }
 }
 
-/// The last id of a range.
+/// Parses the end of a range into an inclusive bound. A leading `(` excludes the given ID.
 fn parse_end(word: &[u8]) -> Result<EntryId, &'static str> {
     match word {
         [b'(', id @ ..] if !id.is_empty() => parse_id(id, u64::MAX)?.previous().ok_or(INVALID_END),
@@ -210,7 +215,7 @@ fn parse_end(word: &[u8]) -> Result<EntryId, &'static str> {
     }
 }
 
-/// The ids from the argument at `first` on.
+/// Parses all arguments from index `first` onwards as IDs.
 fn parse_ids(args: Args<'_>, first: usize) -> Result<Vec<EntryId>, &'static str> {
     args.iter().skip(first).map(|word| parse_id(word, 0)).collect()
 }
@@ -219,17 +224,17 @@ fn integer(word: &[u8]) -> Result<i64, &'static str> {
     parse_int(word).ok_or(NOT_AN_INTEGER)
 }
 
-/// How many of something are meant by a count: a negative one counts as 0.
+/// Parses a count, and treats a negative one as 0.
 fn count(word: &[u8]) -> Result<usize, &'static str> {
     integer(word).map(|count| usize::try_from(count).unwrap_or(0))
 }
 
-/// A count with 0 for all there are.
+/// Maps a count of 0 to unlimited.
 fn all_if_zero(count: usize) -> usize {
     if count == 0 { usize::MAX } else { count }
 }
 
-/// Writes an id.
+/// Writes an entry ID.
 fn put_id(reply: &mut Reply<'_>, id: EntryId) {
     let mut text = [0; 41];
     let (mut ms, mut seq) = (itoa::Buffer::new(), itoa::Buffer::new());
@@ -241,10 +246,11 @@ fn put_id(reply: &mut Reply<'_>, id: EntryId) {
     reply.bulk(&text[..len]);
 }
 
-/// Writes an entry: its id, and its fields in one array.
+/// Writes an entry: its ID, and its fields and values in one array.
 fn put_entry(reply: &mut Reply<'_>, entry: StreamEntry<'_>) {
-    // An error replaces the reply. `XCLAIM` can name one large entry a million times.
-    if reply.is_cut() {
+    // Skip the work once the reply is too large, because an error will replace it. `XCLAIM` can
+    // name one large entry a million times.
+    if reply.is_truncated() {
         return;
     }
     reply.array(2);
@@ -256,7 +262,7 @@ fn put_entry(reply: &mut Reply<'_>, entry: StreamEntry<'_>) {
     }
 }
 
-/// Writes entries. Returns how many they are.
+/// Writes an array of entries, and returns their number.
 fn put_entries<'a>(reply: &mut Reply<'_>, entries: impl Iterator<Item = StreamEntry<'a>>) -> usize {
     let begun = reply.bytes();
     let number = entries.map(|entry| put_entry(reply, entry)).count();
@@ -264,7 +270,7 @@ fn put_entries<'a>(reply: &mut Reply<'_>, entries: impl Iterator<Item = StreamEn
     number
 }
 
-/// What becomes of the entries of a stream beside the one that is added.
+/// The trimming options of `XADD` and `XTRIM`.
 #[derive(Clone, Copy)]
 struct Trimming {
     keep: Trim,
@@ -282,9 +288,9 @@ impl Trimming {
 struct AddOptions {
     block: BlockSize,
     trimming: Option<Trimming>,
-    /// No stream is made.
-    only_old: bool,
-    /// Where the id is.
+    /// Whether `NOMKSTREAM` forbids creating the stream.
+    no_create: bool,
+    /// The index of the ID argument.
     id: usize,
 }
 
@@ -323,7 +329,7 @@ fn checked_name<'a>(call: &Call<'_>, name: &'a [u8]) -> Result<&'a [u8], &'stati
 }
 
 fn add_options(args: Args<'_>, adds: bool) -> Result<AddOptions, &'static str> {
-    let mut options = AddOptions { block: BlockSize::MAX, trimming: None, only_old: false, id: 0 };
+    let mut options = AddOptions { block: BlockSize::MAX, trimming: None, no_create: false, id: 0 };
     let mut limit = None;
     let mut at = 1;
     while at < args.len() {
@@ -357,7 +363,7 @@ fn add_options(args: Args<'_>, adds: bool) -> Result<AddOptions, &'static str> {
             options.block = BlockSize::new(count(args.get(at + 1))?, count(args.get(at + 2))?);
             at += 3;
         } else if adds && is(b"nomkstream") {
-            options.only_old = true;
+            options.no_create = true;
             at += 1;
         } else if adds {
             parse_partial_id(word, 0)?;
@@ -386,12 +392,13 @@ fn add_options(args: Args<'_>, adds: bool) -> Result<AddOptions, &'static str> {
     }
 }
 
-/// The id that the next entry of a stream gets at this moment.
+/// Returns the auto-generated ID that follows `last` at time `now`, or `None` if the IDs are
+/// exhausted.
 fn next_id(last: EntryId, now: Millis) -> Option<EntryId> {
     if now.0 > last.ms { Some(EntryId { ms: now.0, seq: 0 }) } else { last.next() }
 }
 
-fn xadd(call: &mut Call<'_>) -> Answer {
+fn xadd(call: &mut Call<'_>) -> CommandResult {
     const TOO_SMALL: &str =
         "ERR The ID specified in XADD is equal or smaller than the target stream top item";
     let (args, now) = (call.args, call.now);
@@ -410,7 +417,7 @@ fn xadd(call: &mut Call<'_>) -> Answer {
     }
     let fields = (first..args.len()).step_by(2).map(|at| (args.get(at), args.get(at + 1)));
     let added = call.tables.edit_stream(call.key(), |stream| {
-        if options.only_old && stream.get().is_none() {
+        if options.no_create && stream.get().is_none() {
             return Ok(None);
         }
         let last = stream.get().map_or(EntryId::MIN, |stream| stream.log().last_id());
@@ -426,7 +433,7 @@ fn xadd(call: &mut Call<'_>) -> Answer {
             Some((ms, None)) => Some(EntryId { ms, seq: 0 }),
         };
         let Some(id) = id.filter(|id| *id > last) else { return Err(TOO_SMALL) };
-        let log = stream.make().log_mut();
+        let log = stream.get_or_create().log_mut();
         log.append_in_blocks_of(options.block, id, fields);
         if let Some(trimming) = options.trimming {
             trimming.trim(log);
@@ -440,16 +447,16 @@ fn xadd(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn xtrim(call: &mut Call<'_>) -> Answer {
+fn xtrim(call: &mut Call<'_>) -> CommandResult {
     let Some(trimming) = add_options(call.args, false)?.trimming else {
         return Err(SYNTAX.into());
     };
     let trimmed = call.tables.edit_stream(call.key(), |stream| {
-        // Nobody is told of a change where there is none.
-        let log = stream.note().map(|stream| stream.log_mut());
+        // Mark the stream as changed only if entries are removed, so that a no-op notifies no one.
+        let log = stream.get_mut_untracked().map(|stream| stream.log_mut());
         let trimmed = log.map_or(0, |log| trimming.trim(log));
         if trimmed > 0 {
-            stream.change();
+            stream.get_mut();
         }
         trimmed
     })?;
@@ -457,17 +464,17 @@ fn xtrim(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn xdel(call: &mut Call<'_>) -> Answer {
+fn xdel(call: &mut Call<'_>) -> CommandResult {
     if call.tables.stream(call.key())?.is_none() {
         call.reply.int(0);
         return Ok(());
     }
     let ids = parse_ids(call.args, 1)?;
     let removed = call.tables.edit_stream(call.key(), |stream| {
-        let Some(log) = stream.note().map(|stream| stream.log_mut()) else { return 0 };
+        let Some(log) = stream.get_mut_untracked().map(|stream| stream.log_mut()) else { return 0 };
         let removed = ids.iter().filter(|id| log.remove(**id)).count();
         if removed > 0 {
-            stream.change();
+            stream.get_mut();
         }
         removed
     })?;
@@ -475,21 +482,21 @@ fn xdel(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-fn xlen(call: &mut Call<'_>) -> Answer {
+fn xlen(call: &mut Call<'_>) -> CommandResult {
     let length = call.tables.stream(call.key())?.map_or(0, |stream| stream.len());
     call.reply.count(length);
     Ok(())
 }
 
-fn xrange(call: &mut Call<'_>) -> Answer {
+fn xrange(call: &mut Call<'_>) -> CommandResult {
     range(call, false)
 }
 
-fn xrevrange(call: &mut Call<'_>) -> Answer {
+fn xrevrange(call: &mut Call<'_>) -> CommandResult {
     range(call, true)
 }
 
-fn range(call: &mut Call<'_>, back: bool) -> Answer {
+fn range(call: &mut Call<'_>, back: bool) -> CommandResult {
     let args = call.args;
     let (start, end) = if back { (2, 1) } else { (1, 2) };
     let (from, to) = (parse_start(args.get(start))?, parse_end(args.get(end))?);
@@ -514,7 +521,7 @@ fn range(call: &mut Call<'_>, back: bool) -> Answer {
     Ok(())
 }
 
-fn xsetid(call: &mut Call<'_>) -> Answer {
+fn xsetid(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let last = parse_id(args.get(1), 0)?;
     let (mut added, mut removed) = (None, None);
@@ -548,7 +555,7 @@ fn xsetid(call: &mut Call<'_>) -> Answer {
         }
         let added = added.unwrap_or(log.added());
         let removed = removed.filter(|id| *id != EntryId::MIN).unwrap_or(log.max_removed_id());
-        if let Some(stream) = stream.change() {
+        if let Some(stream) = stream.get_mut() {
             stream.log_mut().set_ids(last, removed, added);
         }
         Ok(())
@@ -557,7 +564,7 @@ fn xsetid(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// The error for a group that is not there. It repeats what the client has named, byte for byte.
+/// Builds the error for a missing consumer group. The client's names are echoed as raw bytes.
 fn no_group(before: &str, name: &[u8], between: &str, other: &[u8], after: &str) -> CommandError {
     let mut text = before.as_bytes().to_vec();
     text.extend_from_slice(super::clip(name, usize::MAX));

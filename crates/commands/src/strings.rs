@@ -1,9 +1,9 @@
-//! Commands on strings.
+//! String commands.
 
 use super::float::{Float, is_infinite};
 use super::spec::{
-    ANSWERS_VALUES, CommandGroup, DENYOOM, Doc, FAST, KEY, KEYS, Merge, PAIRS, READONLY, STRETCHES,
-    Spec, Split, WRITE, data,
+    CommandGroup, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, KEYS, Merge, PAIRS, READONLY,
+    RETURNS_VALUES, Spec, Split, WRITE, data,
 };
 use super::{Call, NOT_AN_INTEGER, SYNTAX, VALUE_BYTES_MAX, WRONG_TYPE};
 use quorate_base::ids::Millis;
@@ -29,16 +29,16 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.0.0", "O(1)", "Takes one from a key's integer, which begins at 0.", "key") },
     Spec { name: "decrby", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(3, decrby, Split::Single),
         doc: doc("1.0.0", "O(1)", "Takes a number from a key's integer, which begins at 0.", "key decrement") },
-    Spec { name: "get", arity: 2, flags: READONLY | FAST | ANSWERS_VALUES, keys: KEY, run: data(4, get, Split::Single),
+    Spec { name: "get", arity: 2, flags: READONLY | FAST | RETURNS_VALUES, keys: KEY, run: data(4, get, Split::Single),
         doc: doc("1.0.0", "O(1)", "Reads a key's string.", "key") },
-    Spec { name: "getdel", arity: 2, flags: WRITE | FAST | ANSWERS_VALUES, keys: KEY, run: data(5, getdel, Split::Single),
+    Spec { name: "getdel", arity: 2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(5, getdel, Split::Single),
         doc: doc("6.2.0", "O(1)", "Reads a key's string and deletes the key.", "key") },
-    Spec { name: "getex", arity: -2, flags: WRITE | FAST | ANSWERS_VALUES, keys: KEY, run: data(6, getex, Split::Single),
+    Spec { name: "getex", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(6, getex, Split::Single),
         doc: doc("6.2.0", "O(1)", "Reads a key's string and sets or clears its expiry.",
             "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST]") },
-    Spec { name: "getrange", arity: 4, flags: READONLY | ANSWERS_VALUES, keys: KEY, run: data(7, getrange, Split::Single),
+    Spec { name: "getrange", arity: 4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(7, getrange, Split::Single),
         doc: doc("2.4.0", "O(N) with N the length read", "Reads a part of a key's string.", "key start end") },
-    Spec { name: "getset", arity: 3, flags: WRITE | DENYOOM | FAST | ANSWERS_VALUES, keys: KEY, run: data(8, getset, Split::Single),
+    Spec { name: "getset", arity: 3, flags: WRITE | DENYOOM | FAST | RETURNS_VALUES, keys: KEY, run: data(8, getset, Split::Single),
         doc: doc("1.0.0", "O(1)", "Replaces a key's string and reads the one before it.", "key value") },
     Spec { name: "incr", arity: 2, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(9, incr, Split::Single),
         doc: doc("1.0.0", "O(1)", "Adds one to a key's integer, which begins at 0.", "key") },
@@ -46,7 +46,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.0.0", "O(1)", "Adds a number to a key's integer, which begins at 0.", "key increment") },
     Spec { name: "incrbyfloat", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(11, incrbyfloat, Split::Single),
         doc: doc("2.6.0", "O(1)", "Adds a floating-point number to a key's number, which begins at 0.", "key increment") },
-    Spec { name: "mget", arity: -2, flags: READONLY | FAST | ANSWERS_VALUES, keys: KEYS, run: data(12, mget, Split::PerKey(Merge::Array)),
+    Spec { name: "mget", arity: -2, flags: READONLY | FAST | RETURNS_VALUES, keys: KEYS, run: data(12, mget, Split::PerKey(Merge::Array)),
         doc: doc("1.0.0", "O(N) with N the number of keys", "Reads the strings of several keys at one moment.", "key [key ...]") },
     Spec { name: "mset", arity: -3, flags: WRITE | DENYOOM, keys: PAIRS, run: data(13, mset, Split::PerKey(Merge::Status)),
         doc: doc("1.0.1", "O(N) with N the number of keys", "Sets several keys at one moment.", "key value [key value ...]") },
@@ -54,18 +54,18 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.0.1", "O(N) with N the number of keys", "Sets several keys at one moment if none of them exists.", "key value [key value ...]") },
     Spec { name: "psetex", arity: 4, flags: WRITE | DENYOOM, keys: KEY, run: data(15, psetex, Split::Single),
         doc: doc("2.6.0", "O(1)", "Sets a key that expires after milliseconds.", "key milliseconds value") },
-    Spec { name: "set", arity: -3, flags: WRITE | DENYOOM | ANSWERS_VALUES, keys: KEY, run: data(16, set, Split::Single),
+    Spec { name: "set", arity: -3, flags: WRITE | DENYOOM | RETURNS_VALUES, keys: KEY, run: data(16, set, Split::Single),
         doc: doc("1.0.0", "O(1)", "Sets a key to a string, whatever it held.",
             "key value [NX | XX] [GET] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]") },
     Spec { name: "setex", arity: 4, flags: WRITE | DENYOOM, keys: KEY, run: data(17, setex, Split::Single),
         doc: doc("2.0.0", "O(1)", "Sets a key that expires after seconds.", "key seconds value") },
     Spec { name: "setnx", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(18, setnx, Split::Single),
         doc: doc("1.0.0", "O(1)", "Sets a key if it does not exist.", "key value") },
-    Spec { name: "setrange", arity: 4, flags: WRITE | DENYOOM | STRETCHES, keys: KEY, run: data(19, setrange, Split::Single),
+    Spec { name: "setrange", arity: 4, flags: WRITE | DENYOOM | GROWS_VALUES, keys: KEY, run: data(19, setrange, Split::Single),
         doc: doc("2.2.0", "O(N) with N the length written", "Overwrites a part of a key's string, filling up with zero bytes.", "key offset value") },
     Spec { name: "strlen", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(20, strlen, Split::Single),
         doc: doc("2.2.0", "O(1)", "Tells the length of a key's string.", "key") },
-    Spec { name: "substr", arity: 4, flags: READONLY | ANSWERS_VALUES, keys: KEY, run: data(21, getrange, Split::Single),
+    Spec { name: "substr", arity: 4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(21, getrange, Split::Single),
         doc: doc("1.0.0", "O(N) with N the length read", "Reads a part of a key's string.", "key start end") },
 ];
 
@@ -73,12 +73,13 @@ const OVERFLOW: &str = "ERR increment or decrement would overflow";
 const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
 
 fn get(call: &mut Call<'_>) {
-    answer_string(call);
+    reply_string(call);
 }
 
-/// Answers the string under the first argument. False: it is of another type, which is answered.
+/// Replies with the string at the first key, or nil. If the key holds another type, writes a
+/// `WRONGTYPE` error and returns false.
 #[inline]
-fn answer_string(call: &mut Call<'_>) -> bool {
+fn reply_string(call: &mut Call<'_>) -> bool {
     match call.tables.get(call.table, call.hash, call.args.get(0)) {
         None => call.reply.nil(),
         Some(item) => match item.value().string() {
@@ -107,7 +108,7 @@ fn getrange(call: &mut Call<'_>) {
     call.reply.bulk(range(value, start, end));
 }
 
-/// The bytes from `start` to `end`, both included; negative positions count from the end.
+/// Returns the bytes from `start` to `end` inclusive. Negative positions count from the end.
 fn range(value: &[u8], start: i64, end: i64) -> &[u8] {
     if start < 0 && end < 0 && start > end {
         return &[];
@@ -120,7 +121,7 @@ fn range(value: &[u8], start: i64, end: i64) -> &[u8] {
 
 fn mget(call: &mut Call<'_>) {
     let args = call.args;
-    call.reply.repeats();
+    call.reply.limit_repetition();
     call.reply.array(args.len());
     for (index, key) in args.iter().enumerate() {
         let hash = call.hash_of(index);
@@ -139,7 +140,7 @@ struct SetOptions<'a> {
     expiry: Option<(Unit, &'a [u8])>,
 }
 
-/// On what condition a key is set.
+/// The condition under which `SET` writes the key.
 #[derive(Default, PartialEq)]
 enum When {
     #[default]
@@ -148,7 +149,7 @@ enum When {
     Present,
 }
 
-/// How the number behind an expiry is meant.
+/// The unit of an expiry argument.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Unit {
     Seconds,
@@ -158,7 +159,7 @@ pub(super) enum Unit {
 }
 
 impl Unit {
-    /// The option that says so.
+    /// Parses the option `EX`, `PX`, `EXAT` or `PXAT`.
     pub(super) fn named(word: &[u8]) -> Option<Unit> {
         let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
         match () {
@@ -170,8 +171,9 @@ impl Unit {
         }
     }
 
-    /// The moment that `number` names, in Redis's order of checks, or nothing if it is none.
-    pub(super) fn moment(self, number: i64, now: Millis) -> Option<Millis> {
+    /// Converts `number` to an absolute expiry time. Returns `None` if it is not positive or
+    /// overflows, using the same checks as Redis.
+    pub(super) fn expires_at(self, number: i64, now: Millis) -> Option<Millis> {
         let scaled = match self {
             Unit::Seconds | Unit::UnixSeconds => number.checked_mul(1000)?,
             Unit::Milliseconds | Unit::UnixMilliseconds => number,
@@ -188,8 +190,8 @@ impl Unit {
     }
 }
 
-/// Reads the options from the argument at `first` on, or nothing if they make no sense together.
-/// `SET` and `GETEX` know different ones.
+/// Parses the options of `SET`, or of `GETEX` if `getex` is set, starting at index `first`. Returns
+/// `None` if they are invalid or conflict.
 fn options<'a>(call: &Call<'a>, first: usize, getex: bool) -> Option<SetOptions<'a>> {
     let args = call.args;
     let mut options = SetOptions::default();
@@ -200,7 +202,7 @@ fn options<'a>(call: &Call<'a>, first: usize, getex: bool) -> Option<SetOptions<
         let unit = Unit::named(word);
         let settled = options.keep_ttl || options.persist;
         if let Some(unit) = unit {
-            // The same unit twice is accepted, as Redis does: the last one counts.
+            // As in Redis, the same unit may be repeated, and the last value wins.
             let other = options.expiry.is_some_and(|(before, _)| before != unit);
             if settled || other || at + 1 == args.len() {
                 return None;
@@ -223,21 +225,22 @@ fn options<'a>(call: &Call<'a>, first: usize, getex: bool) -> Option<SetOptions<
     Some(options)
 }
 
-/// The moment an expiry names; a number that is none, or no such moment, is answered.
+/// Parses an expiry argument into an absolute time. If it is invalid, writes the error and returns
+/// `None`.
 fn expiry(call: &mut Call<'_>, command: &str, unit: Unit, number: &[u8]) -> Option<Millis> {
     let Some(number) = parse_int(number) else {
         call.reply.error(NOT_AN_INTEGER);
         return None;
     };
-    let moment = unit.moment(number, call.now);
+    let moment = unit.expires_at(number, call.now);
     if moment.is_none() {
         call.reply.error(&format!("ERR invalid expire time in '{command}' command"));
     }
     moment
 }
 
-/// Puts a value that expires; what has expired already is as good as removed. Either way the key
-/// was written, also if it held nothing before.
+/// Stores a value with an expiry, or removes the key if that time has passed. Either way the key
+/// counts as written, even if it did not exist.
 fn put_until(call: &mut Call<'_>, value: &[u8], moment: Millis) {
     if moment <= call.now {
         call.tables.touch(call.table, call.hash);
@@ -264,7 +267,7 @@ fn set(call: &mut Call<'_>) {
     let found = match options.get {
         true => {
             let is_there = call.get().is_some();
-            if !answer_string(call) {
+            if !reply_string(call) {
                 return;
             }
             is_there
@@ -315,13 +318,13 @@ fn set_expiring(call: &mut Call<'_>, command: &str, unit: Unit) {
 }
 
 fn getset(call: &mut Call<'_>) {
-    if answer_string(call) {
+    if reply_string(call) {
         call.put(call.args.get(1), Expires::Never);
     }
 }
 
 fn getdel(call: &mut Call<'_>) {
-    if answer_string(call) {
+    if reply_string(call) {
         call.remove();
     }
 }
@@ -414,8 +417,9 @@ fn setrange(call: &mut Call<'_>) {
     call.reply.count(length);
 }
 
-/// How long `SETRANGE` makes its key's value at least; 0 if that is not to be.
-pub(super) fn reach(args: Args<'_>) -> usize {
+/// Returns the minimum length of the value after a `SETRANGE`, or 0 if that would exceed the size
+/// limit.
+pub(super) fn required_len(args: Args<'_>) -> usize {
     let offset = parse_int(args.get(1)).and_then(|offset| usize::try_from(offset).ok());
     let end = offset.unwrap_or(0).saturating_add(args.get(2).len());
     if end > VALUE_BYTES_MAX { 0 } else { end }

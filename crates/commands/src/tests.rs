@@ -1,44 +1,44 @@
-//! Commands from the client's words to the reply's bytes, over several partitions without
-//! anything in between: what the golden scripts in `tests/scripts/plan` and the tests here ask.
+//! Tests that run commands from request to encoded reply on in-memory partitions, without
+//! networking or replication. The golden scripts in `tests/golden/plan` use the same harness.
 //!
-//! The replies in the scripts are those of redis-server 7.0.15.
+//! The replies in the scripts match redis-server 7.0.15.
 
 mod encodings;
 
 use super::argv::ArgvBuf;
-use super::client::{Client, Then};
-use super::facts::Facts;
-use super::node_query::{NodeAnswer, NodeQuery, Question};
-use super::plan::{PieceLayout, Placing, Plan, plan, route_one};
+use super::client::{Client, SessionAction};
+use super::node_query::{NodeQuery, WorkerRequest, WorkerResponse};
+use super::plan::{Plan, ReplyLayout, RoutingContext, plan, route_one};
 use super::reply::Reply;
-use super::transaction::{Exec, Queue, Watching};
+use super::stats::NodeStats;
+use super::transaction::{Exec, Queue, WatchedKeys};
 use super::{Redis, resolve, spec};
 use quorate_base::ids::{Millis, PartitionId};
-use quorate_batch::machine::{Answered, Machine};
+use quorate_batch::machine::{Answered, StateMachine};
 use quorate_batch::{Batch, OpHead, Replies};
-use quorate_cluster::slots::{Atlas, Ring};
+use quorate_cluster::slots::{SlotMap, SlotRanges};
 use quorate_store::tables::{KeyHasher, Tables};
-use quorate_txn::protocol::{Granule, Mode, Work};
+use quorate_txn::protocol::{LockKey, Mode, TxnRequest};
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt::Write;
 
-/// A cluster reduced to its partitions and one client.
+/// A minimal cluster: the partitions' tables and one client.
 pub(super) struct Cluster {
-    atlas: Atlas,
+    atlas: SlotMap,
     hasher: KeyHasher,
     partitions: Vec<Tables>,
     pub(super) client: Client,
-    facts: Facts,
+    facts: NodeStats,
     pub(super) now: Millis,
 }
 
 impl Cluster {
     pub(super) fn new(partitions: u16) -> Cluster {
-        Cluster::of(Atlas::new(Ring::new(partitions), |_| 0))
+        Cluster::of(SlotMap::new(SlotRanges::new(partitions), |_| 0))
     }
 
-    fn of(atlas: Atlas) -> Cluster {
+    fn of(atlas: SlotMap) -> Cluster {
         let hasher = KeyHasher::new(7);
         let now = Millis(1_700_000_000_000);
         Cluster {
@@ -46,21 +46,21 @@ impl Cluster {
             atlas,
             hasher,
             client: Client::new(9, "127.0.0.1:5000".into(), "127.0.0.1:7001".into(), now),
-            facts: Facts { now, ..Facts::default() },
+            facts: NodeStats { now, ..NodeStats::default() },
             now,
         }
     }
 
-    /// The reply to a request, and how it was served.
-    pub(super) fn ask<W: AsRef<[u8]>>(&mut self, argv: &[W]) -> (Vec<u8>, String) {
+    /// Runs a request. Returns its reply and a description of its execution plan.
+    pub(super) fn execute<W: AsRef<[u8]>>(&mut self, argv: &[W]) -> (Vec<u8>, String) {
         let argv_buf: ArgvBuf = argv.iter().collect();
         let argv = argv_buf.argv();
         let mut out = Vec::new();
         let mut reply = Reply::new(&mut out, self.client.resp3);
         let Some(spec) = resolve(argv, &mut reply) else { return (out, "refused".into()) };
-        let place = Placing {
+        let place = RoutingContext {
             key_bytes_max: super::KEY_BYTES_MAX,
-            atlas: &self.atlas,
+            slot_map: &self.atlas,
             hasher: self.hasher,
             table: self.client.table,
             resp3: self.client.resp3,
@@ -70,17 +70,17 @@ impl Cluster {
             let Plan::One(planned) = planned else { panic!("a single key is planned as one") };
             assert_eq!(planned, head);
         }
-        let mut way = String::new();
+        let mut route = String::new();
         match planned {
-            Plan::Refused(error) => {
+            Plan::Rejected(error) => {
                 reply.error(&error);
-                way.push_str("refused");
+                route.push_str("refused");
             }
             Plan::Session(run) => {
                 let then = run(&mut self.client, &self.facts, argv, &mut reply);
-                way.push_str("session");
-                if then != Then::Continue {
-                    write!(way, ", then {then:?}").unwrap();
+                route.push_str("session");
+                if then != SessionAction::Continue {
+                    write!(route, ", then {then:?}").unwrap();
                 }
             }
             Plan::Acl(super::acl::AclCommand::Hello) => {
@@ -88,27 +88,31 @@ impl Cluster {
                     Ok(options) => super::connection::hello(&mut self.client, options, &mut reply),
                     Err(error) => reply.error_bytes(&error),
                 }
-                way.push_str("session");
+                route.push_str("session");
             }
-            Plan::Acl(command) => way.push_str(&format!("users, {command:?}")),
-            Plan::Script(call) => way.push_str(&format!("scripts, {call:?}")),
-            Plan::PubSub(call) => way.push_str(&format!("messages, {call:?}")),
+            Plan::Acl(command) => route.push_str(&format!("users, {command:?}")),
+            Plan::Script(call) => route.push_str(&format!("scripts, {call:?}")),
+            Plan::PubSub(call) => route.push_str(&format!("messages, {call:?}")),
             Plan::Node(run) => {
-                way.push_str("node");
+                route.push_str("node");
                 match run(&self.client, &self.facts, argv, &mut reply) {
-                    Some(NodeQuery::Ask(question, show)) => {
-                        let told = match question {
-                            Question::Clients => NodeAnswer::Clients(vec![self.client.info()]),
-                            Question::Configure(approved) => {
-                                self.facts.settings.take(&approved);
-                                NodeAnswer::Done
+                    Some(NodeQuery::Broadcast(question, show)) => {
+                        let actual = match question {
+                            WorkerRequest::Clients => {
+                                WorkerResponse::Clients(vec![self.client.info()])
                             }
-                            _ => NodeAnswer::Done,
+                            WorkerRequest::Configure(approved) => {
+                                self.facts.settings.apply(&approved);
+                                WorkerResponse::Done
+                            }
+                            _ => WorkerResponse::Done,
                         };
-                        show.reply(vec![told], self.now, 128, &mut reply);
+                        show.reply(vec![actual], self.now, 128, &mut reply);
                     }
-                    Some(NodeQuery::Look(show, argv)) => show(&self.facts, argv.argv(), &mut reply),
-                    Some(query) => write!(way, ", {query:?}").unwrap(),
+                    Some(NodeQuery::Collect(show, argv)) => {
+                        show(&self.facts, argv.argv(), &mut reply)
+                    }
+                    Some(query) => write!(route, ", {query:?}").unwrap(),
                     None => {}
                 }
             }
@@ -117,65 +121,65 @@ impl Cluster {
                 batch.push(head, argv.from(1));
                 let replies = self.run(head.partition, &batch);
                 reply.raw(replies.get(0));
-                write!(way, "one {}", head.partition).unwrap();
+                write!(route, "one {}", head.partition).unwrap();
             }
-            Plan::Each { batches, layout } => {
-                way.push_str("each");
+            Plan::FanOut { batches, layout } => {
+                route.push_str("each");
                 let replies: Vec<Replies> = batches
                     .iter()
                     .map(|(partition, batch)| {
-                        write!(way, " {partition}: {}", show(batch)).unwrap();
+                        write!(route, " {partition}: {}", show(batch)).unwrap();
                         self.run(*partition, batch)
                     })
                     .collect();
                 layout.merge(&replies, &mut reply);
             }
-            Plan::Walk(mut walk) => {
-                way.push_str("walk");
+            Plan::Scan(mut walk) => {
+                route.push_str("walk");
                 let mut batch = Batch::new();
                 while let Some(partition) = walk.step(&mut batch) {
-                    walk.take(self.run(partition, &batch).get(0));
+                    walk.on_reply(self.run(partition, &batch).get(0));
                     batch.clear();
                 }
                 walk.finish(&mut reply);
             }
-            Plan::Spread { work, layout } => {
-                self.spread(&work, &layout, &mut reply, &mut way);
+            Plan::MultiPartition { work, layout } => {
+                self.run_transaction(&work, &layout, &mut reply, &mut route);
             }
         }
-        (out, way)
+        (out, route)
     }
 
-    fn spread(
+    fn run_transaction(
         &mut self,
-        work: &Work,
-        layout: &PieceLayout,
+        work: &TxnRequest,
+        layout: &ReplyLayout,
         reply: &mut Reply<'_>,
-        way: &mut String,
+        route: &mut String,
     ) {
-        write!(way, "{:?}", work.mode).unwrap();
-        for (partition, share) in &work.shares {
-            write!(way, " {partition}: {}", show(&share.batch)).unwrap();
-            for claim in &share.claims {
-                let Granule::Key(_, key) = &claim.granule else { panic!("commands claim keys") };
-                write!(way, "[{:?} {}]", claim.access, key.escape_ascii()).unwrap();
+        write!(route, "{:?}", work.mode).unwrap();
+        for (partition, share) in &work.parts {
+            write!(route, " {partition}: {}", show(&share.batch)).unwrap();
+            for claim in &share.locks {
+                let LockKey::Key(_, key) = &claim.key else { panic!("commands claim keys") };
+                write!(route, "[{:?} {}]", claim.access, key.escape_ascii()).unwrap();
             }
         }
-        if work.mode != Mode::Gather {
-            let shares = work.shares.iter();
+        if work.mode != Mode::ReadModifyWrite {
+            let shares = work.parts.iter();
             let mut replies: Vec<Replies> =
                 shares.map(|(partition, share)| self.run(*partition, &share.batch)).collect();
-            if work.mode == Mode::Ask {
-                replies = vec![self.conclude(work, &replies, way)];
+            if work.mode == Mode::Conditional {
+                replies = vec![self.conclude(work, &replies, route)];
             }
             return layout.merge(&replies, reply);
         }
-        write!(way, " script {}", show(&work.script)).unwrap();
-        let access = Redis::access(work.script.head(0).code);
+        write!(route, " script {}", show(&work.coordinator_ops)).unwrap();
+        let access = Redis::access(work.coordinator_ops.head(0).code);
         let mut claimed = Vec::new();
-        for (partition, share) in &work.shares {
-            for claim in &share.claims {
-                let Granule::Key(table, key) = &claim.granule else { continue };
+        for (partition, share) in &work.parts {
+            for claim in &share.locks {
+                let LockKey::Key(table, key) = &claim.key else { continue };
                 claimed.push((*partition, *table, key.clone()));
             }
         }
@@ -185,11 +189,11 @@ impl Cluster {
             for (partition, table, key) in &claimed {
                 let tables = &mut self.partitions[partition.index()];
                 tables.begin(self.now, access);
-                scratch.install(tables.image(*table, key));
+                scratch.install(tables.key_state(*table, key));
             }
             scratch.take_missed();
             let mut replies = Replies::default();
-            Redis::run(&work.script.op(0), &mut scratch, self.now, &mut replies.bytes);
+            Redis::run(&work.coordinator_ops.op(0), &mut scratch, self.now, &mut replies.bytes);
             replies.end();
             let mut missed = scratch.take_missed();
             for (_, table, key) in &claimed {
@@ -197,11 +201,11 @@ impl Cluster {
             }
             if missed.is_empty() {
                 for (partition, table, key) in &claimed {
-                    self.partitions[partition.index()].install(scratch.image(*table, key));
+                    self.partitions[partition.index()].install(scratch.key_state(*table, key));
                 }
                 break replies;
             }
-            write!(way, " and {} keys", missed.len()).unwrap();
+            write!(route, " and {} keys", missed.len()).unwrap();
             let place =
                 |(table, key): (_, Vec<u8>)| (self.atlas.partition_of_key(table, &key), table, key);
             claimed.extend(missed.into_iter().map(place));
@@ -209,21 +213,26 @@ impl Cluster {
         layout.merge(&[replies], reply);
     }
 
-    /// Does what follows from the answers of the shares, and returns the reply.
-    fn conclude(&mut self, work: &Work, replies: &[Replies], way: &mut String) -> Replies {
+    /// Runs the second step of a two-step command from the query results, and returns the reply.
+    fn conclude(&mut self, work: &TxnRequest, replies: &[Replies], route: &mut String) -> Replies {
         let mut answers = Vec::new();
-        for ((_, share), replies) in work.shares.iter().zip(replies) {
+        for ((_, share), replies) in work.parts.iter().zip(replies) {
             let asked = share.batch.iter().enumerate();
             answers.extend(asked.map(|(at, op)| Answered { op, reply: replies.get(at) }));
         }
         let (mut concluded, mut follows) = (Replies::default(), BTreeMap::new());
-        Redis::conclude(&work.script.op(0), &answers, &mut concluded.bytes, &mut |head, args| {
-            let batch: &mut Batch = follows.entry(head.partition).or_default();
-            batch.push(head, args.iter().copied());
-        });
+        Redis::conclude(
+            &work.coordinator_ops.op(0),
+            &answers,
+            &mut concluded.bytes,
+            &mut |head, args| {
+                let batch: &mut Batch = follows.entry(head.partition).or_default();
+                batch.push(head, args.iter().copied());
+            },
+        );
         concluded.end();
         for (partition, batch) in &follows {
-            write!(way, " then {partition}: {}", show(batch)).unwrap();
+            write!(route, " then {partition}: {}", show(batch)).unwrap();
             self.run(*partition, batch);
         }
         concluded
@@ -246,7 +255,7 @@ impl Cluster {
     }
 }
 
-/// A batch's operations as commands.
+/// Formats a batch's operations as commands.
 fn show(batch: &Batch) -> String {
     let ops = batch.iter().map(|op| {
         let (spec, _) = spec::by_code(op.head.code).unwrap();
@@ -259,8 +268,8 @@ fn show(batch: &Batch) -> String {
 impl goldenscript::Runner for Cluster {
     type Command = goldenscript::Command;
 
-    /// A command as a client would type it; `clock MS` moves the clock to so many milliseconds
-    /// after the script's beginning.
+    /// Runs one script line as a client command. `clock MS` instead sets the clock to `MS`
+    /// milliseconds after the script's start.
     fn run(
         &mut self,
         command: &goldenscript::Command,
@@ -277,9 +286,9 @@ impl goldenscript::Runner for Cluster {
             self.now = Millis(1_700_000_000_000 + ms.parse::<u64>()?);
             return Ok(format!("{command}\n"));
         }
-        let (reply, way) = self.ask(&argv);
+        let (reply, route) = self.execute(&argv);
         let reply = reply.escape_ascii().to_string().replace("\\'", "'");
-        Ok(format!("{command} ({way})\n    {reply}\n"))
+        Ok(format!("{command} ({route})\n    {reply}\n"))
     }
 }
 
@@ -288,14 +297,14 @@ fn script(name: &str) {
 }
 
 fn script_of(cluster: &mut Cluster, name: &str) {
-    let path = format!("{}/tests/scripts/plan/{name}", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/tests/golden/plan/{name}", env!("CARGO_MANIFEST_DIR"));
     goldenscript::run(cluster, path).unwrap();
 }
 
-/// Three storage classes of four partitions: tables 1 and 2 are of the second, table 3 of the third,
-/// all others of the first.
+/// Returns a cluster with three storage classes of four partitions each. Tables 1 and 2 are in the
+/// second class, table 3 is in the third, and all others are in the first.
 fn of_three_classes() -> Cluster {
-    Cluster::of(Atlas::new(Ring::new(4), |table| match table.index() {
+    Cluster::of(SlotMap::new(SlotRanges::new(4), |table| match table.index() {
         1 | 2 => 1,
         3 => 2,
         _ => 0,
@@ -401,7 +410,7 @@ fn streams() {
     script("streams");
 }
 
-/// The keys that a whole scan meets, a call at a time; after each call `meanwhile` may do more.
+/// Runs a complete `SCAN` and returns the keys. Calls `meanwhile` between pages.
 fn scanned(
     cluster: &mut Cluster,
     options: &str,
@@ -422,7 +431,7 @@ fn scanned(
 }
 
 #[test]
-fn a_scan_meets_what_is_there_throughout() {
+fn scan_returns_every_key_that_exists_throughout() {
     let mut cluster = Cluster::new(5);
     for number in 0..2000 {
         reply_of(&mut cluster, &format!("set stays{number} 1"));
@@ -506,7 +515,7 @@ fn a_scan_cursor_fits_a_double_and_survives_a_split() {
 }
 
 #[test]
-fn a_scan_is_told_what_to_pass_over() {
+fn scan_filters_by_pattern_and_type() {
     let mut cluster = Cluster::new(3);
     for number in 0..100 {
         reply_of(&mut cluster, &format!("set key{number} 1"));
@@ -536,32 +545,32 @@ fn idle_time_passes_until_a_key_is_used() {
     reply_of(&mut cluster, "touch a");
     assert_eq!(reply_of(&mut cluster, "object idletime a"), ":0\r\n");
     reply_of(&mut cluster, "set b 12");
-    let payload = cluster.ask(&["dump", "b"]).0;
+    let payload = cluster.execute(&["dump", "b"]).0;
     let payload = &payload[payload.iter().position(|byte| *byte == b'\n').unwrap() + 1..];
     let payload = &payload[..payload.len() - 2];
     let argv: [&[u8]; 6] = [b"restore", b"c", b"0", payload, b"idletime", b"40"];
-    assert_eq!(cluster.ask(&argv).0, b"+OK\r\n");
+    assert_eq!(cluster.execute(&argv).0, b"+OK\r\n");
     assert_eq!(reply_of(&mut cluster, "object idletime c"), ":40\r\n");
     assert_eq!(reply_of(&mut cluster, "get c"), "$2\r\n12\r\n");
     let latest = i64::MAX.to_string();
     let argv: [&[u8]; 4] = [b"restore", b"d", latest.as_bytes(), payload];
-    assert_eq!(cluster.ask(&argv).0, b"-ERR invalid expire time in 'restore' command\r\n");
+    assert_eq!(cluster.execute(&argv).0, b"-ERR invalid expire time in 'restore' command\r\n");
     let argv: [&[u8]; 5] = [b"restore", b"d", latest.as_bytes(), payload, b"absttl"];
-    assert_eq!(cluster.ask(&argv).0, b"+OK\r\n");
+    assert_eq!(cluster.execute(&argv).0, b"+OK\r\n");
     assert_eq!(reply_of(&mut cluster, "pexpiretime d"), format!(":{latest}\r\n"));
 }
 
 #[test]
-fn an_encoding_tells_how_a_value_was_made() {
-    // Copies and renames within a partition and between two go different ways.
+fn encoding_depends_on_how_value_was_written() {
+    // `COPY` and `RENAME` take different code paths within one partition and across partitions.
     for partitions in [1, 64] {
         let mut cluster = Cluster::new(partitions);
         let mut expect = |line: &str, encoding: &str| {
             let key = line.split(' ').nth(if line.starts_with("bitop") { 2 } else { 1 });
             let reply = reply_of(&mut cluster, line);
             assert!(!reply.starts_with('-'), "{line}: {reply}");
-            let told = reply_of(&mut cluster, &format!("object encoding {}", key.unwrap()));
-            assert!(told.contains(encoding), "{line} of {partitions}: {told}");
+            let actual = reply_of(&mut cluster, &format!("object encoding {}", key.unwrap()));
+            assert!(actual.contains(encoding), "{line} of {partitions}: {actual}");
         };
         expect("set a 1", "int");
         expect("append a 2", "raw");
@@ -590,12 +599,12 @@ fn an_encoding_tells_how_a_value_was_made() {
         assert_eq!(reply_of(&mut cluster, "object encoding a"), "$3\r\nraw\r\n");
         let mut expect = |line: &str, key: &str, encoding: &str| {
             reply_of(&mut cluster, line);
-            let told = reply_of(&mut cluster, &format!("object encoding {key}"));
-            assert!(told.contains(encoding), "{line} of {partitions}: {told}");
+            let actual = reply_of(&mut cluster, &format!("object encoding {key}"));
+            assert!(actual.contains(encoding), "{line} of {partitions}: {actual}");
         };
         expect("getset a 1", "a", "int");
         expect("bitop or z a", "z", "raw");
-        // A float is never taken for an integer, whatever it reads as.
+        // A float result never has the `int` encoding, even if it looks like an integer.
         expect("incrbyfloat a 1", "a", "embstr");
         expect("copy a g", "g", "embstr");
         expect("incr a", "a", "int");
@@ -610,11 +619,11 @@ fn session() {
 
 fn reply_of(cluster: &mut Cluster, line: &str) -> String {
     let argv: Vec<&str> = line.split(' ').collect();
-    String::from_utf8(cluster.ask(&argv).0).unwrap()
+    String::from_utf8(cluster.execute(&argv).0).unwrap()
 }
 
 #[test]
-fn one_partition_and_many_answer_alike() {
+fn replies_do_not_depend_on_partition_count() {
     let (mut one, mut many) = (Cluster::new(1), Cluster::new(64));
     let lines = [
         "mset a 1 b 2 c 3 a 4",
@@ -636,38 +645,38 @@ fn one_partition_and_many_answer_alike() {
     }
 }
 
-/// The union of large sets is made of a clone of the greatest: that one stays as it was.
+/// A union of large sets starts from a clone of the largest, which must remain unchanged.
 #[test]
-fn a_union_of_large_sets_leaves_them_as_they_were() {
+fn union_of_large_sets_leaves_inputs_unchanged() {
     let mut cluster = Cluster::new(1);
     let mut add = |key: &str, from: usize, to: usize| {
         let members: Vec<String> = (from..to).map(|n| format!("m{n}")).collect();
         let argv: Vec<&str> =
             ["sadd", key].into_iter().chain(members.iter().map(String::as_str)).collect();
-        cluster.ask(&argv);
+        cluster.execute(&argv);
     };
     add("large", 0, 2_000);
     add("other", 1_500, 2_600);
     add("few", 2_590, 2_610);
     reply_of(&mut cluster, "set text 1");
-    let said = |cluster: &mut Cluster, line: &str| reply_of(cluster, line).trim().to_owned();
-    assert_eq!(said(&mut cluster, "sunionstore all few large absent other"), ":2610");
-    assert_eq!(said(&mut cluster, "scard all"), ":2610");
-    assert_eq!(said(&mut cluster, "sintercard 2 all large"), ":2000");
-    assert_eq!(said(&mut cluster, "scard large"), ":2000");
-    assert_eq!(said(&mut cluster, "sismember large m2000"), ":0");
-    assert!(said(&mut cluster, "sunion other large").starts_with("*2600\r\n"));
-    assert!(said(&mut cluster, "sunionstore large large text").starts_with("-WRONGTYPE"));
-    assert_eq!(said(&mut cluster, "sunionstore large large few"), ":2020");
-    assert_eq!(said(&mut cluster, "scard large"), ":2020");
+    let reply_text = |cluster: &mut Cluster, line: &str| reply_of(cluster, line).trim().to_owned();
+    assert_eq!(reply_text(&mut cluster, "sunionstore all few large absent other"), ":2610");
+    assert_eq!(reply_text(&mut cluster, "scard all"), ":2610");
+    assert_eq!(reply_text(&mut cluster, "sintercard 2 all large"), ":2000");
+    assert_eq!(reply_text(&mut cluster, "scard large"), ":2000");
+    assert_eq!(reply_text(&mut cluster, "sismember large m2000"), ":0");
+    assert!(reply_text(&mut cluster, "sunion other large").starts_with("*2600\r\n"));
+    assert!(reply_text(&mut cluster, "sunionstore large large text").starts_with("-WRONGTYPE"));
+    assert_eq!(reply_text(&mut cluster, "sunionstore large large few"), ":2020");
+    assert_eq!(reply_text(&mut cluster, "scard large"), ":2020");
 }
 
 #[test]
-fn merging_survives_peers_that_answer_nonsense() {
+fn merge_rejects_malformed_replies() {
     let mut cluster = Cluster::new(8);
-    let place = Placing {
+    let place = RoutingContext {
         key_bytes_max: super::KEY_BYTES_MAX,
-        atlas: &cluster.atlas,
+        slot_map: &cluster.atlas,
         hasher: cluster.hasher,
         table: cluster.client.table,
         resp3: false,
@@ -675,7 +684,7 @@ fn merging_survives_peers_that_answer_nonsense() {
     for line in ["mget a b c d", "del a b c d"] {
         let argv_buf: ArgvBuf = line.split(' ').collect();
         let spec = spec::lookup(argv_buf.argv().name()).unwrap();
-        let Plan::Spread { work, layout } = plan(spec, argv_buf.argv(), &place) else {
+        let Plan::MultiPartition { work, layout } = plan(spec, argv_buf.argv(), &place) else {
             panic!("{line} is spread")
         };
         let answer = |bytes: &[u8]| {
@@ -684,7 +693,7 @@ fn merging_survives_peers_that_answer_nonsense() {
             replies.push(bytes);
             replies
         };
-        let shares = work.shares.len();
+        let shares = work.parts.len();
         let lots: [Vec<Replies>; 4] = [
             Vec::new(),
             vec![Replies::default(); shares],
@@ -707,7 +716,7 @@ fn merging_survives_peers_that_answer_nonsense() {
 }
 
 #[test]
-fn a_few_elements_of_a_great_collection_are_a_short_reply() {
+fn reply_estimate_is_small_for_few_elements_of_large_collection() {
     let bytes = |words: &[&[u8]]| {
         let Some(spec::Spec { run: spec::Run::Data(data), .. }) = spec::lookup(words[0]) else {
             panic!("a command on data");
@@ -727,7 +736,7 @@ fn a_few_elements_of_a_great_collection_are_a_short_reply() {
 }
 
 #[test]
-fn operations_with_too_few_arguments_do_no_harm() {
+fn operations_with_too_few_arguments_do_not_panic() {
     let hasher = KeyHasher::new(7);
     let mut tables = Tables::new(hasher);
     for spec in spec::all() {
@@ -750,7 +759,7 @@ fn operations_with_too_few_arguments_do_no_harm() {
     }
 }
 
-/// Every command of Redis 7.0 and whether it is here, as a page.
+/// Generates the reference page that lists every Redis 7.0 command and whether Quorate supports it.
 fn reference() -> String {
     let mut ours = BTreeMap::new();
     for spec in spec::all() {
@@ -796,7 +805,7 @@ fn reference() -> String {
 }
 
 #[test]
-fn the_commands_page_is_what_the_table_says() {
+fn the_commands_page_matches_the_command_table() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/commands.md");
     let page = reference();
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
@@ -806,9 +815,9 @@ fn the_commands_page_is_what_the_table_says() {
     assert_eq!(known, page, "docs/commands.md is made from the table: make it anew");
 }
 
-/// A hard pattern makes a step's page shorter, and no key is passed over for it.
+/// An expensive pattern shortens a step's page, but no key is skipped.
 #[test]
-fn a_step_ends_when_it_has_compared_much() {
+fn scan_step_stops_at_comparison_limit() {
     let mut cluster = Cluster::new(1);
     let name = |number: usize| format!("{}{number:04}", "a".repeat(20_000));
     let names: Vec<String> = (0..300).map(name).collect();
@@ -825,8 +834,8 @@ fn a_step_ends_when_it_has_compared_much() {
     assert_eq!(reply_of(&mut cluster, &format!("keys {long}")), refused);
 }
 
-/// However its commands repeat themselves, a transaction comes to operations in proportion to what
-/// its client said.
+/// The number of planned operations is linear in the size of the transaction, however its commands
+/// repeat.
 #[test]
 fn a_transaction_plans_in_proportion_to_its_commands() {
     let cluster = Cluster::new(12);
@@ -840,20 +849,20 @@ fn a_transaction_plans_in_proportion_to_its_commands() {
                 queue.push(spec.unwrap(), argv_buf.argv(), usize::MAX).unwrap();
             }
         }
-        let place = Placing {
+        let place = RoutingContext {
             key_bytes_max: super::KEY_BYTES_MAX,
-            atlas: &cluster.atlas,
+            slot_map: &cluster.atlas,
             hasher: cluster.hasher,
             table: cluster.client.table,
             resp3: false,
         };
-        let watching = Watching::default();
-        let Exec::Work(work, _) = queue.plan(&cluster.client, &cluster.facts, &watching, &place)
+        let watching = WatchedKeys::default();
+        let Exec::Run(work, _) = queue.plan(&cluster.client, &cluster.facts, &watching, &place)
         else {
             panic!("it is planned");
         };
-        let claims = work.shares.iter().map(|(_, share)| share.batch.len() + share.claims.len());
-        claims.sum::<usize>() + work.script.len()
+        let claims = work.parts.iter().map(|(_, share)| share.batch.len() + share.locks.len());
+        claims.sum::<usize>() + work.coordinator_ops.len()
     };
     for commands in [
         &["SET k# v", "DBSIZE"][..],
@@ -874,10 +883,10 @@ fn a_transaction_plans_in_proportion_to_its_commands() {
 }
 
 #[test]
-fn a_bitfield_may_reach_behind_the_last_bit_of_a_string() {
+fn bitfield_may_extend_past_the_maximum_bit_offset() {
     let mut cluster = Cluster::new(1);
     let mut say = |line: &str| {
-        let (reply, _) = cluster.ask(&line.split(' ').collect::<Vec<_>>());
+        let (reply, _) = cluster.execute(&line.split(' ').collect::<Vec<_>>());
         String::from_utf8_lossy(&reply).into_owned()
     };
     let refused = "-ERR bit offset is not an integer or out of range\r\n";
@@ -897,10 +906,10 @@ fn a_bitfield_may_reach_behind_the_last_bit_of_a_string() {
 }
 
 #[test]
-fn few_bytes_do_not_become_any_number() {
+fn small_requests_cannot_produce_unbounded_output() {
     let mut cluster = Cluster::new(1);
     let mut ask = |words: &[&[u8]]| {
-        let reply = cluster.ask(words).0;
+        let reply = cluster.execute(words).0;
         String::from_utf8_lossy(&reply[..reply.len().min(80)]).trim_end().to_owned()
     };
     let too_long = "-ERR the request or its reply is too long";
@@ -919,7 +928,8 @@ fn few_bytes_do_not_become_any_number() {
     assert_eq!(ask(&[b"sort", b"list", b"by", b"nosort", b"get", b"a *"]), too_long);
     assert_eq!(ask(&[b"sort", b"list", b"by", b"a *", b"alpha", b"store", b"to"]), too_long);
 
-    // A thousand times as many with each turn, and what the key held is there after the refusal.
+    // Each `SORT` multiplies the list's length by 1000. The rejected third one must leave the key
+    // unchanged.
     ask(&[b"rpush", b"bomb", b"x"]);
     let gets = [&b"get"[..], b"#"].repeat(1000);
     let sort =
@@ -1004,7 +1014,7 @@ fn patterns_and_prefixes_are_bounded() {
     assert!(error.contains("at most 1024 prefixes"), "{error}");
 }
 
-/// The cost makes a Bucket serve other clients between the searches of one pipeline.
+/// The reported cost makes a Bucket yield to other clients between the scans of one pipeline.
 #[test]
 fn searching_scan_of_a_collection_reports_its_cost() {
     let cost = |name: &str, pattern: &str| {
@@ -1012,7 +1022,7 @@ fn searching_scan_of_a_collection_reports_its_cost() {
         let mut batch = Batch::new();
         let args = ["key", "0", "match", pattern].map(str::as_bytes);
         batch.push(OpHead::without_keys(code, PartitionId(0)), args);
-        Redis::effort(&batch.op(0), &mut || 1000)
+        Redis::cost(&batch.op(0), &mut || 1000)
     };
     for name in ["hscan", "sscan", "zscan"] {
         let patterns = ["a*", "*a*", &format!("*{}*", "?".repeat(1000))];

@@ -1,14 +1,15 @@
-//! `CLIENT TRACKING` and what belongs to it: what a client says of its copies of keys.
+//! `CLIENT TRACKING` and related commands, which configure invalidation messages for client-side
+//! caching.
 
 use super::argv::Argv;
-use super::client::{Client, Then};
-use super::facts::Facts;
+use super::client::{Client, SessionAction};
 use super::reply::Reply;
+use super::stats::NodeStats;
 use super::{NOT_AN_INTEGER, SYNTAX, spec};
 use crate::Redis;
 use quorate_base::ids::PartitionId;
 use quorate_batch::Batch;
-use quorate_batch::machine::Machine;
+use quorate_batch::machine::StateMachine;
 use quorate_batch::{OpCode, OpHead};
 use quorate_pubsub::TrackingMode;
 use quorate_store::number::parse_int;
@@ -17,10 +18,11 @@ use quorate_store::number::parse_int;
 const PREFIXES_MAX: usize = 1024;
 const PREFIX_BYTES_MAX: usize = 128 << 10;
 
-/// Reads how a client wants to hear of its copies of keys from now on.
+/// Parses a `CLIENT TRACKING` request, and returns the client's new tracking mode.
 ///
 /// # Errors
-/// Its reply, in Redis's words, if that makes no sense.
+/// Returns the error reply, in Redis's wording, if the options are invalid or conflict with the
+/// current mode.
 pub fn read_mode(client: &Client, argv: Argv<'_>) -> Result<TrackingMode, String> {
     let is = |at: usize, word: &str| argv.get(at).eq_ignore_ascii_case(word.as_bytes());
     let mut mode = TrackingMode { is_on: is(2, "on"), ..TrackingMode::default() };
@@ -78,7 +80,7 @@ pub fn read_mode(client: &Client, argv: Argv<'_>) -> Result<TrackingMode, String
         () => {
             check_prefixes(&known.prefixes, &mode.prefixes)?;
             if mode.is_broadcast && mode.prefixes.is_empty() {
-                // Every key begins with nothing.
+                // The empty prefix matches every key.
                 mode.prefixes.push(Box::default());
             }
             mode.prefixes.extend(known.prefixes.iter().cloned());
@@ -89,7 +91,7 @@ pub fn read_mode(client: &Client, argv: Argv<'_>) -> Result<TrackingMode, String
     }
 }
 
-/// The prefixes of a client do not overlap: it would hear of a key twice.
+/// Checks that a client's prefixes do not overlap, which would invalidate a key twice.
 fn check_prefixes(known: &[Box<[u8]>], new: &[Box<[u8]>]) -> Result<(), String> {
     let overlap = |one: &[u8], other: &[u8]| one.starts_with(other) || other.starts_with(one);
     let text = |prefix: &[u8]| String::from_utf8_lossy(prefix).into_owned();
@@ -113,10 +115,10 @@ fn check_prefixes(known: &[Box<[u8]>], new: &[Box<[u8]>]) -> Result<(), String> 
 
 pub(super) fn caching(
     client: &mut Client,
-    _: &Facts,
+    _: &NodeStats,
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
-) -> Then {
+) -> SessionAction {
     let is = |word: &str| argv.get(2).eq_ignore_ascii_case(word.as_bytes());
     let mode = &mut client.tracking;
     match () {
@@ -134,10 +136,11 @@ pub(super) fn caching(
         }
         () => reply.error(SYNTAX),
     }
-    Then::Continue
+    SessionAction::Continue
 }
 
-/// What stands for the client that is told in a client's place: 0 if none is, -1 if it is told nothing.
+/// Returns the ID of the client that receives the invalidations: 0 if they are not redirected, and
+/// -1 if tracking is off.
 pub(super) fn redirection(mode: &TrackingMode) -> i64 {
     match mode.is_on {
         true => mode.redirect.unwrap_or(0).cast_signed(),
@@ -145,12 +148,22 @@ pub(super) fn redirection(mode: &TrackingMode) -> i64 {
     }
 }
 
-pub(super) fn getredir(client: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+pub(super) fn getredir(
+    client: &mut Client,
+    _: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     reply.int(redirection(&client.tracking));
-    Then::Continue
+    SessionAction::Continue
 }
 
-pub(super) fn info(client: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+pub(super) fn info(
+    client: &mut Client,
+    _: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     let mode = &client.tracking;
     let flags = [
         (mode.is_on, "on"),
@@ -172,10 +185,10 @@ pub(super) fn info(client: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Repl
     reply.bulk(b"prefixes");
     reply.array(mode.prefixes.len());
     mode.prefixes.iter().for_each(|prefix| reply.bulk(prefix));
-    Then::Continue
+    SessionAction::Continue
 }
 
-/// Visits the keys that a command only reads.
+/// Visits the keys of a read-only command, or the declared keys of a script.
 pub fn visit_keys_read(
     spec: &spec::Spec,
     argv: Argv<'_>,
@@ -183,12 +196,12 @@ pub fn visit_keys_read(
     visit: &mut dyn FnMut(&[u8]),
 ) {
     if let Some(callee) = spec.callee() {
-        // A script may read all that it declares.
+        // A script may read every key that it declares.
         let keys = callee.keys(argv.get(2), argv.len() - 3).unwrap_or(0);
         return argv.from(3).take(keys).for_each(visit);
     }
     let Some(data) = spec.data().filter(|_| spec.flags & spec::READONLY != 0) else { return };
-    if data.reach.is_none() {
+    if data.visit_keys.is_none() {
         return spec.keys.positions(argv.len()).for_each(|at| visit(argv.get(at)));
     }
     let head = OpHead { code: data.code, partition: PartitionId(0), table, resp3: false, hash: 0 };
@@ -202,8 +215,8 @@ pub fn writes_one_key(spec: &spec::Spec, argv: Argv<'_>) -> bool {
     spec.flags & spec::WRITE != 0 && spec.keys.positions(argv.len()).eq([1])
 }
 
-/// Whether a reply says that a command has changed its key: once, and no more often.
-pub fn surely_changes(code: OpCode, reply: &[u8]) -> bool {
+/// Returns whether the reply proves that the command changed its key exactly once.
+pub fn changed_key_once(code: OpCode, reply: &[u8]) -> bool {
     let Some((spec, _)) = spec::by_code(code) else { return false };
     match spec.name {
         "set" | "setex" | "psetex" | "mset" | "hmset" => reply.starts_with(b"+OK"),

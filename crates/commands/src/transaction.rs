@@ -1,46 +1,52 @@
-//! `MULTI`, `EXEC` and `WATCH`: commands that take effect together.
+//! Redis transactions: `MULTI`, `EXEC` and `WATCH`.
 //!
-//! Between `MULTI` and `EXEC` the session queues what is asked ([`Queue`]); as in Redis, nothing is
-//! looked at before `EXEC` but the command's name and its number of words. `EXEC` makes one piece
-//! of work of it ([`Queue::plan`]), whatever partitions its keys lie in:
-//! - Commands that can be evaluated where their keys lie become operations of their partitions'
-//!   shares, in the order they were queued.
-//! - If the result of any needs keys of several partitions (RENAME, say), the whole transaction is
-//!   gathered: all keys are locked and read, and its commands evaluated in order in one place.
-//!   Commands on whole tables (FLUSHALL, SWAPDB) beside it are evaluated there for the keys that
-//!   the transaction names, and run where the other keys lie.
-//! - `DBSIZE` counts what the transaction sees: each partition's keys as they are found, corrected
-//!   by those that the transaction's own commands have made or removed by then ([`Census`]). The
-//!   partitions count once, and each further `DBSIZE` asks only for the keys touched since the one
-//!   before it, so that no transaction comes to more operations than it names keys, twice over.
-//! - Commands about the connection, the node or a walk through a table are served when the rest is
-//!   committed, in order, each in its place of the reply.
-//! - What cannot be carried out as it was asked fails in its place; the others still commit.
+//! Between `MULTI` and `EXEC`, the session adds commands to a [`Queue`]. As in Redis, only the name
+//! and arity are checked before `EXEC`. [`Queue::plan`] then turns the queue into one transaction
+//! over all partitions involved:
 //!
-//! Watched keys are part of the work: their partitions compare versions once all is locked.
+//! - A command that can run in its keys' partitions becomes operations for those partitions, in
+//!   queue order.
+//!
+//! - If any command's result depends on several partitions, as `RENAME`'s can, the whole
+//!   transaction runs as a read-modify-write. All keys are locked and read, and the coordinator
+//!   evaluates the commands in order. Whole-table commands such as `FLUSHALL` and `SWAPDB` then run
+//!   on the coordinator for the transaction's keys, and in the partitions for all other keys.
+//!
+//! - `DBSIZE` returns the partitions' key counts, corrected for the keys that earlier commands of
+//!   the transaction created or removed ([`KeyCount`]). The partitions count once, and each later
+//!   `DBSIZE` checks only the keys written since the previous one. Counting thus adds at most two
+//!   operations per key named in the transaction.
+//!
+//! - Connection, node and scan commands run in order after the commit. Their replies keep their
+//!   positions in the `EXEC` reply.
+//!
+//! - A command that fails puts an error at its position. The other commands still commit.
+//!
+//! The transaction also includes the watched keys. Their partitions compare versions once all locks
+//! are held.
 
 use super::argv::{Argv, ArgvBuf};
 use super::client::Client;
 use super::eventual;
-use super::facts::Facts;
 use super::keys::EXISTS;
-use super::plan::{DAMAGED, Piece, PieceLayout, Placing, Plan, integer, plan};
+use super::plan::{MALFORMED_REPLY, Plan, ReplyLayout, ReplyPiece, RoutingContext, integer, plan};
 use super::rename::table_index;
 use super::reply::Reply;
 use super::server::flushes;
 use super::spec::{
     ALLOW_BUSY, CommandGroup, Control, Data, Doc, FAST, KEYS, LOADING, Merge, NO_KEYS, NOSCRIPT,
-    Over, Run, SKIP_SLOWLOG, STALE, Spec, Split,
+    Run, SKIP_SLOWLOG, STALE, Spec, Split, TableScope,
 };
+use super::stats::NodeStats;
 use super::tracking::visit_keys_read;
 use super::{Call, KEY_BYTES_MAX, Redis};
 use quorate_base::ids::{PartitionId, TableIndex};
-use quorate_batch::machine::{Machine, Scope};
+use quorate_batch::machine::{Scope, StateMachine};
 use quorate_batch::{Batch, OpCode, OpHead, Replies};
-use quorate_cluster::slots::Atlas;
+use quorate_cluster::slots::SlotMap;
 use quorate_store::tables::Access;
 use quorate_store::tables::KeyHasher;
-use quorate_txn::protocol::{Claim, Granule, Mode, Share, Watched, Work};
+use quorate_txn::protocol::{LockKey, LockRequest, Mode, TxnPart, TxnRequest, Watched};
 use std::collections::{BTreeMap, BTreeSet};
 
 const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
@@ -57,42 +63,45 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.2.0", "Executes the queued commands, all or none.", "") },
     Spec { name: "multi", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Multi),
         doc: doc("1.2.0", "Queues the commands that follow.", "") },
-    Spec { name: "unwatch", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Unwatch(Data { code: UNWATCH, run: unwatch, split: Split::Slot, reach: None, steps: None })),
+    Spec { name: "unwatch", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Unwatch(Data { code: UNWATCH, run: unwatch, split: Split::Slot, visit_keys: None, steps: None })),
         doc: doc("2.2.0", "Forgets the watched keys.", "") },
     Spec { name: "watch", arity: -2, flags: CONTROL, keys: KEYS,
-        run: Run::Control(Control::Watch(Data { code: OpCode(400), run: versions, split: Split::PerKey(Merge::Array), reach: None, steps: None })),
+        run: Run::Control(Control::Watch(Data { code: OpCode(400), run: versions, split: Split::PerKey(Merge::Array), visit_keys: None, steps: None })),
         doc: doc("2.2.0", "Lets the next EXEC fail if one of the keys has changed by then.", "key [key ...]") },
 ];
 
-/// The operation by which a watcher of keys leaves them.
+/// The opcode of the operation that releases a client's watches.
 const UNWATCH: OpCode = OpCode(401);
 
-/// Keys that one client can watch, and their bytes: any single key can be watched.
+/// The limits on the number and total bytes of one client's watched keys. The byte limit admits any
+/// single key.
 const CLIENT_WATCHED_MAX: usize = 1 << 14;
 const CLIENT_WATCHED_BYTES_MAX: usize = KEY_BYTES_MAX;
 
-/// Watches the keys and tells their versions: what a session asks when its client says `WATCH`.
+/// Handles `WATCH` in a partition: registers a watch on each key and replies with the keys'
+/// versions.
 fn versions(call: &mut Call<'_>) {
     let args = call.args;
-    let mut told = Vec::with_capacity(args.len());
+    let mut versions = Vec::with_capacity(args.len());
     for (index, key) in args.iter().enumerate() {
         let hash = call.hash_of(index);
         let Some(version) = call.tables.watch(call.table, hash, key) else {
-            for (hash, version) in told {
+            for (hash, version) in versions {
                 call.tables.watches_mut().unwatch(call.table, hash, version);
             }
             return call.reply.error("ERR too many keys are watched");
         };
-        told.push((hash, version));
+        versions.push((hash, version));
     }
-    call.reply.array(told.len());
-    for (_, version) in told {
-        // Versions count from a time in milliseconds shifted by 20 bits, which leaves room.
+    call.reply.array(versions.len());
+    for (_, version) in versions {
+        // Versions start from a millisecond timestamp shifted left by 20 bits, so they fit in an
+        // `i64`.
         call.reply.int(version.cast_signed());
     }
 }
 
-/// Takes a watcher off keys: their hashes and the versions that it was told, 8 bytes each.
+/// Releases watches. The arguments hold pairs of a key hash and its watched version, 8 bytes each.
 fn unwatch(call: &mut Call<'_>) {
     for pair in call.args.iter().flat_map(|arg| arg.as_chunks::<8>().0.as_chunks::<2>().0) {
         let [hash, version] = pair.map(u64::from_le_bytes);
@@ -103,28 +112,29 @@ fn unwatch(call: &mut Call<'_>) {
 
 /// The keys that a client watches.
 #[derive(Debug, Default)]
-pub struct Watching {
-    /// Where each lies, and the version that its partition told.
+pub struct WatchedKeys {
+    /// Each key's partition, and the version that the partition returned.
     keys: BTreeMap<(TableIndex, Vec<u8>), (PartitionId, u64)>,
     bytes: usize,
 }
 
-impl Watching {
-    /// Whether it watches none.
+impl WatchedKeys {
+    /// Returns whether no key is watched.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    /// How many keys it watches.
+    /// Returns the number of watched keys.
     pub fn len(&self) -> usize {
         self.keys.len()
     }
 
-    /// The words of a `WATCH` of keys that are not watched yet, each once.
+    /// Returns a copy of a `WATCH` request without duplicates and without the keys that are already
+    /// watched.
     ///
     /// # Errors
-    /// When it would watch too many.
-    pub fn lacks(&self, argv: Argv<'_>, table: TableIndex) -> Result<ArgvBuf, String> {
+    /// Returns the error reply if the new keys would exceed the client's watch limits.
+    pub fn unwatched(&self, argv: Argv<'_>, table: TableIndex) -> Result<ArgvBuf, String> {
         let keys: BTreeSet<&[u8]> = argv.from(1).collect();
         let is_new = |key: &&[u8]| !self.keys.contains_key(&(table, key.to_vec()));
         let new: Vec<&[u8]> = keys.into_iter().filter(is_new).collect();
@@ -138,20 +148,21 @@ impl Watching {
         Ok(std::iter::once(argv.name()).chain(new).collect())
     }
 
-    /// A key is watched from now on.
+    /// Records a watched key with its partition and version.
     pub fn watch(&mut self, table: TableIndex, key: &[u8], partition: PartitionId, version: u64) {
         self.bytes += key.len();
         self.keys.insert((table, key.to_vec()), (partition, version));
     }
 
-    /// What each partition compares when the transaction is executed.
+    /// Returns each watched key and version, with the partition that must check it at `EXEC`.
     pub fn watched(&self) -> impl Iterator<Item = (PartitionId, Watched)> {
         self.keys.iter().map(|((table, key), (partition, version))| {
             (*partition, Watched { table: *table, key: key.clone(), version: *version })
         })
     }
 
-    /// Forgets the keys. Tells the operations by which their partitions do.
+    /// Clears the watched keys, and returns the batches that release the watches in their
+    /// partitions.
     pub fn clear(&mut self, hasher: KeyHasher) -> Vec<(PartitionId, Batch)> {
         self.bytes = 0;
         let mut leaves: BTreeMap<(PartitionId, TableIndex), Vec<u8>> = BTreeMap::new();
@@ -172,7 +183,7 @@ impl Watching {
     }
 }
 
-/// Reads the versions that [`versions`] told.
+/// Parses the reply written by [`versions`]. Returns `None` if it is an error or malformed.
 pub fn read_versions(reply: &[u8]) -> Option<Vec<u64>> {
     let text = std::str::from_utf8(reply).ok()?;
     let mut lines = text.strip_prefix('*')?.split_terminator("\r\n");
@@ -187,56 +198,59 @@ pub fn read_versions(reply: &[u8]) -> Option<Vec<u64>> {
 pub struct Queue {
     commands: Vec<(&'static Spec, ArgvBuf)>,
     bytes: usize,
-    broken: bool,
+    is_aborted: bool,
 }
 
-/// What `EXEC` comes to.
+/// The plan for an `EXEC`.
 #[derive(Debug)]
 pub enum Exec {
-    /// This work, which may be none; its replies are put together by the script.
-    Work(Work, Script),
-    /// Not to be executed, and why.
-    Refused(String),
+    /// The transaction to run, which may be empty, and the plan for assembling its reply.
+    Run(TxnRequest, ExecReplyPlan),
+    /// The transaction is rejected with this error.
+    Rejected(String),
 }
 
-/// How the replies of an `EXEC` become one: an element for each step.
+/// The plan for assembling the `EXEC` reply, which has one element per queued command.
 #[derive(Debug)]
-pub struct Script {
-    /// In the order of the queue.
+pub struct ExecReplyPlan {
+    /// The source of each element, in queue order.
     pub steps: Vec<Step>,
 }
 
-/// Where a queued command's reply comes from.
+/// The source of a queued command's reply.
 #[derive(Debug)]
 pub enum Step {
-    /// It is known already.
-    Answered(Vec<u8>),
-    /// From the partitions' replies.
-    Data(PieceLayout),
-    /// The same, counted.
-    Census(Census),
-    /// From the session, once the work is committed.
-    Later(&'static Spec, ArgvBuf),
+    /// The encoded reply is already known.
+    Ready(Vec<u8>),
+    /// The reply is merged from the partitions' replies.
+    Data(ReplyLayout),
+    /// The reply is a `DBSIZE` count, computed from the partitions' replies.
+    KeyCount(KeyCount),
+    /// The session runs the command after the commit.
+    Deferred(&'static Spec, ArgvBuf),
 }
 
-/// How many keys a table has in the midst of a transaction: the count before it, corrected.
+/// The inputs of a `DBSIZE` inside a transaction. The result is a base count plus `plus` minus
+/// `minus`.
 #[derive(Debug)]
-pub struct Census {
+pub struct KeyCount {
     table: TableIndex,
-    /// Counted anew, by these partitions: by none if the transaction has emptied the table.
-    anew: Option<Vec<Piece>>,
-    /// The keys touched since the count before this one, as far as they exist by now.
-    plus: Vec<Piece>,
-    /// The same keys, as far as the count before this one has them.
-    minus: Vec<Piece>,
+    /// The partitions' key counts, which sum to the base count. The list is empty if the
+    /// transaction has flushed the table. `None` means that the previous `DBSIZE` result is the
+    /// base count.
+    base: Option<Vec<ReplyPiece>>,
+    /// The `EXISTS` replies, as of this `DBSIZE`, for the keys written since the base count.
+    plus: Vec<ReplyPiece>,
+    /// The `EXISTS` replies for the same keys as of the base count.
+    minus: Vec<ReplyPiece>,
 }
 
-/// What was last counted of each table while the replies of a transaction are put together; none
-/// where a reply was damaged.
+/// The latest `DBSIZE` result of each table while an `EXEC` reply is assembled. `None` marks a
+/// malformed partition reply.
 pub type Counts = BTreeMap<TableIndex, Option<i64>>;
 
 impl Queue {
-    /// How many commands it holds.
+    /// Returns the number of queued commands.
     pub fn count(&self) -> usize {
         self.commands.len()
     }
@@ -244,7 +258,7 @@ impl Queue {
     /// Queues a command.
     ///
     /// # Errors
-    /// When the transaction would grow beyond `bytes_max`.
+    /// Returns the error reply if the queue would exceed `bytes_max` bytes.
     pub fn push(
         &mut self,
         spec: &'static Spec,
@@ -259,27 +273,28 @@ impl Queue {
         Ok(())
     }
 
-    /// Whether any of its commands writes.
+    /// Returns whether any queued command may write.
     pub fn writes(&self) -> bool {
         self.commands.iter().any(|(spec, _)| spec.may_write())
     }
 
-    /// Whether it is to be executed, and calls a script. Then [`Queue::plan`] is not for it.
+    /// Returns whether the transaction is not aborted and calls a script. Such a transaction must
+    /// not be passed to [`Queue::plan`].
     pub fn calls_scripts(&self) -> bool {
-        !self.broken && self.commands.iter().any(|(spec, _)| spec.callee().is_some())
+        !self.is_aborted && self.commands.iter().any(|(spec, _)| spec.callee().is_some())
     }
 
-    /// Its commands, in order.
+    /// Returns the queued commands in order.
     pub fn commands(&self) -> impl Iterator<Item = (&'static Spec, Argv<'_>)> {
         self.commands.iter().map(|(spec, words)| (*spec, words.argv()))
     }
 
-    /// The same, to be kept.
+    /// Consumes the queue and returns its commands in order.
     pub fn into_commands(self) -> Vec<(&'static Spec, ArgvBuf)> {
         self.commands
     }
 
-    /// Visits the keys that its commands only read.
+    /// Visits the keys of the queued read-only commands.
     pub fn visit_keys_read(&self, table: TableIndex, visit: &mut dyn FnMut(&[u8])) {
         for (spec, argv_buf) in &self.commands {
             visit_keys_read(spec, argv_buf.argv(), table, visit);
@@ -297,193 +312,211 @@ impl Queue {
         }
     }
 
-    /// Whether `CLIENT CACHING` is among its commands.
-    pub fn says_what_is_kept(&self) -> bool {
-        self.commands.iter().any(|(spec, _)| spec.name == "caching" && spec.is_about_clients())
+    /// Returns whether `CLIENT CACHING` is queued.
+    pub fn has_client_caching(&self) -> bool {
+        self.commands.iter().any(|(spec, _)| spec.name == "caching" && spec.is_client_subcommand())
     }
 
-    /// Notes that a command could not be queued, so that `EXEC` will refuse.
-    pub fn spoil(&mut self) {
-        self.broken = true;
+    /// Marks the transaction as aborted because a command could not be queued. `EXEC` will fail
+    /// with `EXECABORT`.
+    pub fn mark_aborted(&mut self) {
+        self.is_aborted = true;
     }
 
-    /// Makes one piece of work of the queue and the watched keys.
+    /// Builds one transaction from the queued commands and the watched keys.
     pub fn plan(
         self,
         client: &Client,
-        facts: &Facts,
-        watching: &Watching,
-        place: &Placing<'_>,
+        facts: &NodeStats,
+        watching: &WatchedKeys,
+        place: &RoutingContext<'_>,
     ) -> Exec {
-        if self.broken {
+        if self.is_aborted {
             let text = "EXECABORT Transaction discarded because of previous errors.";
-            return Exec::Refused(text.into());
+            return Exec::Rejected(text.into());
         }
-        // The connection's own commands are carried out when the data is committed. What they make
-        // of the connection is foreseen here, for the commands behind them: SELECT chooses a table.
+        // Connection commands run after the commit, but affect the commands queued after them:
+        // `SELECT` changes the table. Simulate them on a copy of the client.
         let mut client = client.clone();
-        let mut draft = ExecDraft::default();
+        let mut draft = ExecBuilder::default();
         for (spec, argv_buf) in self.commands {
-            let place = Placing { table: client.table, resp3: client.resp3, ..*place };
-            client.foresee(spec, argv_buf.argv(), facts);
+            let place = RoutingContext { table: client.table, resp3: client.resp3, ..*place };
+            client.dry_run(spec, argv_buf.argv(), facts);
             draft.add(spec, argv_buf, &place);
         }
-        draft.finish(watching, place.atlas)
+        draft.finish(watching, place.slot_map)
     }
 }
 
-/// A transaction while it is put together.
+/// A builder for the transaction and reply plan of an `EXEC`.
 #[derive(Default)]
-struct ExecDraft {
-    shares: BTreeMap<PartitionId, Share>,
-    /// The same commands as they were asked, for the case that one of them has to be gathered.
-    script: Batch,
-    claims: BTreeMap<PartitionId, Vec<Claim>>,
-    steps: Vec<Drafted>,
+struct ExecBuilder {
+    parts: BTreeMap<PartitionId, TxnPart>,
+    /// The data commands in unsplit form, used if the transaction has to run as a
+    /// read-modify-write.
+    unsplit: Batch,
+    locks: BTreeMap<PartitionId, Vec<LockRequest>>,
+    steps: Vec<DraftStep>,
     writes: bool,
     gathers: bool,
-    /// The operations on whole partitions among them, once more.
+    /// A copy of the operations on whole partitions, which the partitions run even in a
+    /// read-modify-write.
     whole: BTreeMap<PartitionId, Batch>,
-    touched: Touched,
+    touched: KeyCountTracker,
 }
 
-/// What a transaction's own commands may have done to the number of a table's keys.
+/// The transaction's writes so far, tracked so that `DBSIZE` can correct the partitions' key
+/// counts.
 #[derive(Default)]
-struct Touched {
-    /// Keys that may have been written, and where it was last asked whether they exist.
-    keys: BTreeMap<(TableIndex, Vec<u8>), Asked>,
-    /// Those of them that may have been written since their table was last counted.
+struct KeyCountTracker {
+    /// The keys that may have been written, each with the location of its latest `EXISTS` check.
+    keys: BTreeMap<(TableIndex, Vec<u8>), ExistsCheck>,
+    /// The keys that may have been written since their table was last counted.
     since: BTreeMap<TableIndex, BTreeSet<Vec<u8>>>,
-    /// Questions that come before all commands.
+    /// The `EXISTS` checks that run before all commands of the transaction.
     before: BTreeMap<PartitionId, Batch>,
-    /// How often a command has emptied each table.
+    /// The number of times that each table has been flushed.
     emptied: BTreeMap<TableIndex, u32>,
-    /// Tables that were counted since they were last emptied.
+    /// The tables that have been counted since their last flush.
     counted: BTreeSet<TableIndex>,
-    /// Whether tables have changed places.
+    /// Whether the transaction has swapped tables.
     swapped: bool,
 }
 
-/// Where it is asked whether a key exists.
+/// The location of an `EXISTS` check for one key.
 #[derive(Clone, Copy)]
-struct Asked {
-    /// In [`Touched::before`], or else in the partition's share.
+struct ExistsCheck {
+    /// Whether the check is in [`KeyCountTracker::before`] rather than in the partition's main batch.
     before: bool,
     partition: PartitionId,
     place: u32,
-    /// How often the key's table was emptied by then: since it was once more, it has no key.
+    /// The table's flush count at the time of the check. A later flush makes the check obsolete,
+    /// because it removes the key.
     emptied: u32,
 }
 
-enum Drafted {
-    Answered(Vec<u8>),
-    Later(&'static Spec, ArgvBuf),
-    /// Where its replies are: by partition and place in its share.
+enum DraftStep {
+    Ready(Vec<u8>),
+    Deferred(&'static Spec, ArgvBuf),
+    /// The merge rule, and the location of each reply as a partition and an index into its batch.
     Data(Merge, Vec<(PartitionId, u32)>),
-    /// The same for a count; and the command itself, for the case that it cannot be counted where
-    /// the keys lie.
-    Census {
+    /// The reply locations for a `DBSIZE`. `late` holds the command itself, which runs after the
+    /// commit if the transaction becomes a read-modify-write.
+    KeyCount {
         table: TableIndex,
-        anew: Option<Vec<(PartitionId, u32)>>,
+        base: Option<Vec<(PartitionId, u32)>>,
         plus: Vec<(PartitionId, u32)>,
-        minus: Vec<Asked>,
+        minus: Vec<ExistsCheck>,
         late: (&'static Spec, ArgvBuf),
     },
 }
 
-/// A command that counts the keys of a table.
-const COUNTS: Split = Split::Everywhere { over: Over::Table, merge: Merge::Sum, locked: false };
+/// The split strategy that identifies `DBSIZE`.
+const COUNTS: Split =
+    Split::AllPartitions { over: TableScope::Table, merge: Merge::Sum, locked: false };
 
-impl ExecDraft {
-    fn add(&mut self, spec: &'static Spec, argv_buf: ArgvBuf, place: &Placing<'_>) {
+impl ExecBuilder {
+    fn add(&mut self, spec: &'static Spec, argv_buf: ArgvBuf, place: &RoutingContext<'_>) {
         let step = self.draft(spec, argv_buf, place);
         self.steps.push(step);
     }
 
-    fn draft(&mut self, spec: &'static Spec, argv_buf: ArgvBuf, place: &Placing<'_>) -> Drafted {
-        if spec.run_is_unwatch() {
-            // EXEC forgets the watched keys; by then it is too late to say so.
-            return Drafted::Answered(b"+OK\r\n".to_vec());
+    fn draft(
+        &mut self,
+        spec: &'static Spec,
+        argv_buf: ArgvBuf,
+        place: &RoutingContext<'_>,
+    ) -> DraftStep {
+        if spec.is_unwatch() {
+            // `EXEC` checks and clears the watched keys itself, so a queued `UNWATCH` has no
+            // effect.
+            return DraftStep::Ready(b"+OK\r\n".to_vec());
         }
         let argv = argv_buf.argv();
         let planned = plan(spec, argv, place);
-        if let Plan::Refused(error) = &planned {
+        if let Plan::Rejected(error) = &planned {
             let mut refused = Vec::new();
             Reply::new(&mut refused, place.resp3).error(error);
-            return Drafted::Answered(refused);
+            return DraftStep::Ready(refused);
         }
-        let Some(data) = spec.data() else { return Drafted::Later(spec, argv_buf) };
-        if place.atlas.is_eventual(place.table) {
+        let Some(data) = spec.data() else { return DraftStep::Deferred(spec, argv_buf) };
+        if place.slot_map.is_eventual(place.table) {
             let mut refused = Vec::new();
             Reply::new(&mut refused, place.resp3).error(eventual::NO_TRANSACTION);
-            return Drafted::Answered(refused);
+            return DraftStep::Ready(refused);
         }
-        if spec.scope() == Scope::Glance {
+        if spec.scope() == Scope::PartitionRead {
             return match data.split == COUNTS && !self.touched.swapped {
                 true => self.count(spec, data, argv_buf, place),
-                false => Drafted::Later(spec, argv_buf),
+                false => DraftStep::Deferred(spec, argv_buf),
             };
         }
         self.writes |= spec.access() == Access::Write;
         if spec.scope() == Scope::Partition {
-            self.take_whole(&planned, argv);
+            self.add_whole_partition_op(&planned, argv);
             self.touched.touch_tables(spec, argv, place.table);
         }
-        self.script.push(place.head_of(spec, &data, argv), argv.from(1));
-        let op = self.script.op(self.script.len() - 1);
-        let (claims, touched) = (&mut self.claims, &mut self.touched);
+        self.unsplit.push(place.head_of(spec, &data, argv), argv.from(1));
+        let op = self.unsplit.op(self.unsplit.len() - 1);
+        let (claims, touched) = (&mut self.locks, &mut self.touched);
         Redis::keys(&op, &mut |table, key| {
-            let partition = place.atlas.partition_of_key(table, key);
-            let granule = Granule::Key(table, key.to_vec());
-            claims.entry(partition).or_default().push(Claim { granule, access: spec.access() });
+            let partition = place.slot_map.partition_of_key(table, key);
+            let granule = LockKey::Key(table, key.to_vec());
+            claims
+                .entry(partition)
+                .or_default()
+                .push(LockRequest { key: granule, access: spec.access() });
             if spec.access() == Access::Write {
                 touched.touch(exists(table, key, place), key);
             }
         });
         match planned {
             Plan::One(head) => {
-                let batch = &mut self.shares.entry(head.partition).or_default().batch;
+                let batch = &mut self.parts.entry(head.partition).or_default().batch;
                 batch.push(head, argv.from(1));
-                Drafted::Data(Merge::Status, vec![(head.partition, batch.len() as u32 - 1)])
+                DraftStep::Data(Merge::Status, vec![(head.partition, batch.len() as u32 - 1)])
             }
-            // What fails as a whole must not undo the commands beside it.
-            Plan::Spread { work, .. }
-                if matches!(work.mode, Mode::Gather | Mode::Ask) || work.is_one =>
+            // An all-or-nothing command also runs on the coordinator, so that its failure does not
+            // abort the other commands.
+            Plan::MultiPartition { work, .. }
+                if matches!(work.mode, Mode::ReadModifyWrite | Mode::Conditional)
+                    || work.is_all_or_nothing =>
             {
                 self.gathers = true;
-                Drafted::Data(Merge::Status, Vec::new())
+                DraftStep::Data(Merge::Status, Vec::new())
             }
-            Plan::Spread { work, layout } => {
-                let shares = work.shares.into_iter().map(|(id, share)| (id, share.batch));
-                self.take(shares.collect(), layout)
+            Plan::MultiPartition { work, layout } => {
+                let shares = work.parts.into_iter().map(|(id, share)| (id, share.batch));
+                self.add_batches(shares.collect(), layout)
             }
-            Plan::Each { batches, layout } => self.take(batches, layout),
+            Plan::FanOut { batches, layout } => self.add_batches(batches, layout),
             Plan::Session(_)
             | Plan::Node(_)
             | Plan::PubSub(_)
             | Plan::Script(_)
             | Plan::Acl(_)
-            | Plan::Walk(_)
-            | Plan::Refused(_) => Drafted::Later(spec, argv_buf),
+            | Plan::Scan(_)
+            | Plan::Rejected(_) => DraftStep::Deferred(spec, argv_buf),
         }
     }
 
-    /// Counts the keys of a table where they lie, and those that the transaction has touched.
+    /// Plans a `DBSIZE`. Adds a count per partition if there is no base count yet, and an `EXISTS`
+    /// check for each key written since the previous count.
     fn count(
         &mut self,
         spec: &'static Spec,
         data: Data,
         argv_buf: ArgvBuf,
-        place: &Placing<'_>,
-    ) -> Drafted {
+        place: &RoutingContext<'_>,
+    ) -> DraftStep {
         let (table, touched) = (place.table, &mut self.touched);
         let mut ask = |head: OpHead, key: Option<&[u8]>| {
-            let batch = &mut self.shares.entry(head.partition).or_default().batch;
+            let batch = &mut self.parts.entry(head.partition).or_default().batch;
             batch.push(head, key);
             (head.partition, batch.len() as u32 - 1)
         };
         let emptied = touched.emptied.get(&table).copied().unwrap_or_default();
-        let anew = touched.counted.insert(table).then(|| {
+        let base = touched.counted.insert(table).then(|| {
             let partitions = place.partitions();
             let partitions = partitions.iter().filter(|_| emptied == 0);
             let count = |partition| OpHead { partition, hash: 0, ..place.head(&data, b"") };
@@ -493,21 +526,21 @@ impl ExecDraft {
         for key in touched.take_since(table) {
             let (partition, at) = ask(exists(table, &key, place), Some(&key));
             plus.push((partition, at));
-            let asked = Asked { before: false, partition, place: at, emptied };
+            let asked = ExistsCheck { before: false, partition, place: at, emptied };
             let last = touched.keys.insert((table, key), asked);
             minus.extend(last.filter(|last| last.emptied == emptied));
         }
-        Drafted::Census { table, anew, plus, minus, late: (spec, argv_buf) }
+        DraftStep::KeyCount { table, base, plus, minus, late: (spec, argv_buf) }
     }
 
-    /// Notes an operation on whole partitions.
-    fn take_whole(&mut self, planned: &Plan, argv: Argv<'_>) {
+    /// Records an operation on whole partitions in `whole`.
+    fn add_whole_partition_op(&mut self, planned: &Plan, argv: Argv<'_>) {
         match planned {
             Plan::One(head) => {
                 self.whole.entry(head.partition).or_default().push(*head, argv.from(1));
             }
-            Plan::Spread { work, .. } => {
-                for (id, share) in &work.shares {
+            Plan::MultiPartition { work, .. } => {
+                for (id, share) in &work.parts {
                     let batch = self.whole.entry(*id).or_default();
                     share.batch.iter().for_each(|op| batch.push_op(&op));
                 }
@@ -516,17 +549,19 @@ impl ExecDraft {
         }
     }
 
-    /// What each partition claims and does for a transaction that is gathered.
-    fn gathered(&mut self, atlas: &Atlas) -> BTreeMap<PartitionId, Share> {
-        let mut shares: BTreeMap<PartitionId, Share> = BTreeMap::new();
-        for (id, mut claims) in std::mem::take(&mut self.claims) {
+    /// Returns each partition's lock requests and whole-partition operations for a
+    /// read-modify-write transaction.
+    fn gathered(&mut self, atlas: &SlotMap) -> BTreeMap<PartitionId, TxnPart> {
+        let mut shares: BTreeMap<PartitionId, TxnPart> = BTreeMap::new();
+        for (id, mut locks) in std::mem::take(&mut self.locks) {
             if self.touched.swapped {
-                // Where tables change places, the key of another one may come here.
-                claims = claims.iter().flat_map(|claim| in_all_tables(claim, atlas)).collect();
+                // After `SWAPDB`, a key name may refer to another table's key, so lock the name in
+                // every table that could be swapped in.
+                locks = locks.iter().flat_map(|claim| in_all_tables(claim, atlas)).collect();
             }
-            claims.sort_unstable();
-            claims.dedup();
-            shares.insert(id, Share { claims, ..Share::default() });
+            locks.sort_unstable();
+            locks.dedup();
+            shares.insert(id, TxnPart { locks, ..TxnPart::default() });
         }
         for (id, batch) in std::mem::take(&mut self.whole) {
             shares.entry(id).or_default().batch = batch;
@@ -534,67 +569,72 @@ impl ExecDraft {
         shares
     }
 
-    /// Adds one command's batches to the shares.
-    fn take(&mut self, batches: Vec<(PartitionId, Batch)>, layout: PieceLayout) -> Drafted {
+    /// Appends one command's batches to the transaction parts, and returns the new locations of its
+    /// replies.
+    fn add_batches(
+        &mut self,
+        batches: Vec<(PartitionId, Batch)>,
+        layout: ReplyLayout,
+    ) -> DraftStep {
         let mut places = Vec::with_capacity(batches.len());
         for (id, batch) in batches {
-            let share = &mut self.shares.entry(id).or_default().batch;
+            let share = &mut self.parts.entry(id).or_default().batch;
             places.push((id, share.len() as u32));
             batch.iter().for_each(|op| share.push_op(&op));
         }
-        let place = |piece: &Piece| {
-            let (id, first) = places[piece.share as usize];
+        let place = |piece: &ReplyPiece| {
+            let (id, first) = places[piece.part as usize];
             (id, first + piece.op)
         };
-        Drafted::Data(layout.merge, layout.pieces.iter().map(place).collect())
+        DraftStep::Data(layout.merge, layout.pieces.iter().map(place).collect())
     }
 
-    fn finish(mut self, watching: &Watching, atlas: &Atlas) -> Exec {
-        let counts = self.steps.iter().any(|step| matches!(step, Drafted::Census { .. }));
+    fn finish(mut self, watching: &WatchedKeys, atlas: &SlotMap) -> Exec {
+        let counts = self.steps.iter().any(|step| matches!(step, DraftStep::KeyCount { .. }));
         let mut before = BTreeMap::new();
         if self.gathers {
-            self.shares = self.gathered(atlas);
+            self.parts = self.gathered(atlas);
         } else if counts {
             for (id, mut batch) in std::mem::take(&mut self.touched.before) {
-                let share = self.shares.entry(id).or_default();
+                let share = self.parts.entry(id).or_default();
                 before.insert(id, batch.len() as u32);
                 share.batch.iter().for_each(|op| batch.push_op(&op));
                 share.batch = batch;
             }
         }
         for (id, watched) in watching.watched() {
-            self.shares.entry(id).or_default().watched.push(watched);
+            self.parts.entry(id).or_default().watched.push(watched);
         }
-        let order: BTreeMap<PartitionId, u32> = self.shares.keys().copied().zip(0..).collect();
-        let first = |(id, op): (PartitionId, u32)| Piece { share: order[&id], op };
+        let order: BTreeMap<PartitionId, u32> = self.parts.keys().copied().zip(0..).collect();
+        let first = |(id, op): (PartitionId, u32)| ReplyPiece { part: order[&id], op };
         let piece = |(id, op): (PartitionId, u32)| {
             first((id, op + before.get(&id).copied().unwrap_or_default()))
         };
         let mut next = 0..;
-        let step = |step: Drafted| match step {
-            Drafted::Answered(answer) => Step::Answered(answer),
-            Drafted::Later(spec, argv_buf) => Step::Later(spec, argv_buf),
-            Drafted::Data(..) if self.gathers => {
+        let step = |step: DraftStep| match step {
+            DraftStep::Ready(answer) => Step::Ready(answer),
+            DraftStep::Deferred(spec, argv_buf) => Step::Deferred(spec, argv_buf),
+            DraftStep::Data(..) if self.gathers => {
                 let op = next.next().unwrap_or_default();
-                Step::Data(PieceLayout {
+                Step::Data(ReplyLayout {
                     merge: Merge::Status,
-                    pieces: vec![Piece { share: 0, op }],
+                    pieces: vec![ReplyPiece { part: 0, op }],
                 })
             }
-            Drafted::Data(merge, pieces) => {
-                Step::Data(PieceLayout { merge, pieces: pieces.into_iter().map(piece).collect() })
+            DraftStep::Data(merge, pieces) => {
+                Step::Data(ReplyLayout { merge, pieces: pieces.into_iter().map(piece).collect() })
             }
-            Drafted::Census { late: (spec, argv_buf), .. } if self.gathers => {
-                Step::Later(spec, argv_buf)
+            DraftStep::KeyCount { late: (spec, argv_buf), .. } if self.gathers => {
+                Step::Deferred(spec, argv_buf)
             }
-            Drafted::Census { table, anew, plus, minus, .. } => {
-                let asked = |asked: Asked| match asked.before {
+            DraftStep::KeyCount { table, base, plus, minus, .. } => {
+                let asked = |asked: ExistsCheck| match asked.before {
                     true => first((asked.partition, asked.place)),
                     false => piece((asked.partition, asked.place)),
                 };
-                Step::Census(Census {
+                Step::KeyCount(KeyCount {
                     table,
-                    anew: anew.map(|counts| counts.into_iter().map(piece).collect()),
+                    base: base.map(|counts| counts.into_iter().map(piece).collect()),
                     plus: plus.into_iter().map(piece).collect(),
                     minus: minus.into_iter().map(asked).collect(),
                 })
@@ -602,36 +642,39 @@ impl ExecDraft {
         };
         let steps = std::mem::take(&mut self.steps).into_iter().map(step).collect();
         let mode = match (self.gathers, self.writes) {
-            (true, _) => Mode::Gather,
+            (true, _) => Mode::ReadModifyWrite,
             (false, true) => Mode::Write,
             (false, false) => Mode::Read,
         };
-        let evaluated = if self.gathers { self.script } else { Batch::new() };
-        let shares = self.shares.into_iter().collect();
-        let work = Work { mode, shares, script: evaluated, is_one: false };
-        Exec::Work(work, Script { steps })
+        let evaluated = if self.gathers { self.unsplit } else { Batch::new() };
+        let parts = self.parts.into_iter().collect();
+        let work = TxnRequest { mode, parts, coordinator_ops: evaluated, is_all_or_nothing: false };
+        Exec::Run(work, ExecReplyPlan { steps })
     }
 }
 
-/// The claimed key of every table that lies where its own does, to be written.
-fn in_all_tables(claim: &Claim, atlas: &Atlas) -> Vec<Claim> {
-    let Granule::Key(own, key) = &claim.granule else { return Vec::new() };
-    let tables = TableIndex::all().filter(|table| atlas.lie_together(*own, *table));
-    let claim = |table| Claim { granule: Granule::Key(table, key.clone()), access: Access::Write };
+/// Returns write lock requests for the same key name in every table that shares its table's
+/// partitions.
+fn in_all_tables(claim: &LockRequest, atlas: &SlotMap) -> Vec<LockRequest> {
+    let LockKey::Key(own, key) = &claim.key else { return Vec::new() };
+    let tables = TableIndex::all().filter(|table| atlas.share_partitions(*own, *table));
+    let claim =
+        |table| LockRequest { key: LockKey::Key(table, key.clone()), access: Access::Write };
     tables.map(claim).collect()
 }
 
-/// Whether a key exists, as an operation without its argument.
-fn exists(table: TableIndex, key: &[u8], place: &Placing<'_>) -> OpHead {
-    let partition = place.atlas.partition_of_key(table, key);
+/// Returns the header of an `EXISTS` operation on the key.
+fn exists(table: TableIndex, key: &[u8], place: &RoutingContext<'_>) -> OpHead {
+    let partition = place.slot_map.partition_of_key(table, key);
     let hash = place.hasher.hash(key);
     OpHead { code: OpCode(EXISTS), partition, table, resp3: false, hash }
 }
 
-impl Touched {
-    /// A key may be written from here on.
+impl KeyCountTracker {
+    /// Records that a key may be written. The first write also adds an `EXISTS` check that runs
+    /// before all commands.
     fn touch(&mut self, asks: OpHead, key: &[u8]) {
-        let Touched { keys, before, since, .. } = self;
+        let KeyCountTracker { keys, before, since, .. } = self;
         let (table, partition) = (asks.table, asks.partition);
         if !since.entry(table).or_default().insert(key.to_vec()) {
             return;
@@ -639,23 +682,23 @@ impl Touched {
         keys.entry((table, key.to_vec())).or_insert_with(|| {
             let batch = before.entry(partition).or_default();
             batch.push(asks, [key]);
-            Asked { before: true, partition, place: batch.len() as u32 - 1, emptied: 0 }
+            ExistsCheck { before: true, partition, place: batch.len() as u32 - 1, emptied: 0 }
         });
     }
 
-    /// A table's keys that may have been written since it was last counted, which it is now.
+    /// Removes and returns the keys that may have been written since the table was last counted.
     fn take_since(&mut self, table: TableIndex) -> BTreeSet<Vec<u8>> {
         self.since.remove(&table).unwrap_or_default()
     }
 
-    /// A command empties a table: no key of it exists.
+    /// Records that a command flushes the table.
     fn empty(&mut self, table: TableIndex) {
         *self.emptied.entry(table).or_default() += 1;
         self.counted.remove(&table);
         self.take_since(table);
     }
 
-    /// Tables may be emptied or change places from here on.
+    /// Records the effect of `FLUSHDB`, `FLUSHALL` or `SWAPDB`.
     fn touch_tables(&mut self, spec: &Spec, argv: Argv<'_>, table: TableIndex) {
         match spec.name {
             "flushdb" if flushes(argv) => self.empty(table),
@@ -667,29 +710,29 @@ impl Touched {
 }
 
 impl Step {
-    /// Appends the step's element, unless the session has to serve it. `counts`: those of the steps
-    /// before it.
+    /// Appends this step's element of the `EXEC` reply, unless the session has to run the command.
+    /// `counts` carries `DBSIZE` results from one step to the next.
     pub fn merge(&self, replies: &[Replies], counts: &mut Counts, reply: &mut Reply<'_>) {
         match self {
-            Step::Answered(answer) => reply.raw(answer),
+            Step::Ready(answer) => reply.raw(answer),
             Step::Data(layout) => layout.merge(replies, reply),
-            Step::Census(census) => match census.count(replies, counts) {
+            Step::KeyCount(census) => match census.count(replies, counts) {
                 Some(count) => reply.int(count),
-                None => reply.error(DAMAGED),
+                None => reply.error(MALFORMED_REPLY),
             },
-            Step::Later(..) => {}
+            Step::Deferred(..) => {}
         }
     }
 }
 
-impl Census {
+impl KeyCount {
     fn count(&self, replies: &[Replies], counts: &mut Counts) -> Option<i64> {
-        let sum = |pieces: &[Piece]| {
+        let sum = |pieces: &[ReplyPiece]| {
             pieces
                 .iter()
                 .try_fold(0i64, |sum, piece| sum.checked_add(integer(piece.reply(replies)?)?))
         };
-        let before = match &self.anew {
+        let before = match &self.base {
             Some(counted) => sum(counted),
             None => counts.get(&self.table).copied().flatten(),
         };
@@ -705,7 +748,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_read_back() {
+    fn versions_round_trip() {
         let mut out = Vec::new();
         let mut reply = Reply::new(&mut out, true);
         reply.array(2);

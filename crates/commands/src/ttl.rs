@@ -1,8 +1,8 @@
-//! The commands that set or read a TTL, and the TTLs that a long script has set.
+//! Identifies the commands that set or read a TTL, and adjusts the TTLs set by long scripts.
 //!
-//! Time stands still while a script runs, so every TTL that it sets counts from its start. Just before
-//! the commit, [`ScriptTtls`] postpones those expiries by the script's running time. They then count from
-//! the commit, and keys that were given the same TTL still expire together.
+//! A script runs at a fixed timestamp, so every TTL that it sets counts from its start. Just before
+//! the commit, [`ScriptTtls`] postpones those expiries by the script's running time. They then
+//! count from the commit, and keys that were given the same TTL still expire together.
 
 use super::effects;
 use super::spec;
@@ -15,10 +15,11 @@ use quorate_store::number::parse_int;
 use quorate_store::tables::KeyRef;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A shorter running time is ignored, unless it is a tenth of a TTL that the script has set.
+/// The running time in milliseconds below which expiries are not postponed, unless it reaches a
+/// tenth of a TTL that the script has set.
 const IGNORED_MS: u64 = 100;
 
-/// Returns the unit and the number of the expiry that an operation sets.
+/// Returns the unit and the unparsed value of the expiry that an operation sets.
 fn expiry_argument<'a>(name: &str, op: &Op<'a>) -> Option<(Unit, &'a [u8])> {
     let args = op.args;
     let option = |first: usize| {
@@ -53,7 +54,7 @@ pub(super) fn uses_clock(op: &Op<'_>) -> bool {
 /// The relative TTLs that scripts have set in one transaction.
 #[derive(Clone, Debug, Default)]
 pub struct ScriptTtls {
-    /// The timestamps at which they run out.
+    /// The timestamps at which the TTLs expire.
     expiries: BTreeSet<Millis>,
     shortest_ms: Option<u64>,
     /// For each hash, the arguments of the commands that set a TTL on its fields.
@@ -71,7 +72,8 @@ impl ScriptTtls {
         for (stamp, op) in effects.iter().filter_map(|effect| effects::command(&effect)) {
             let Some((spec, _)) = spec::by_code(op.head.code) else { continue };
             let relative = expiry_argument(spec.name, &op).filter(|(unit, _)| !unit.is_absolute());
-            let expiry = relative.and_then(|(unit, number)| unit.moment(parse_int(number)?, stamp));
+            let expiry =
+                relative.and_then(|(unit, number)| unit.expires_at(parse_int(number)?, stamp));
             let Some(expiry) = expiry else { continue };
             self.expiries.insert(expiry);
             let ms = expiry.0.saturating_sub(stamp.0);
@@ -103,7 +105,7 @@ impl ScriptTtls {
         let named = self.fields.get(&(key.table, key.name.to_vec())).into_iter().flatten();
         let fields: Vec<&[u8]> = named
             .map(Vec::as_slice)
-            .filter(|field| hash.look(field).is_some_and(|(_, at)| is_recorded(at)))
+            .filter(|field| hash.get_with_expiry(field).is_some_and(|(_, at)| is_recorded(at)))
             .collect();
         if whole_key || !fields.is_empty() {
             let batch = writes.entry(partition).or_default();

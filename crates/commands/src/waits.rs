@@ -1,12 +1,12 @@
-//! What Sessions ask of leaders for clients that wait, and what it is that one waits for.
+//! The internal operations that sessions send to partition leaders for blocked clients.
 //!
-//! A client waits for an element of a *want*: of a list, say, or an entry behind another one in a
-//! stream. The operation of this file puts it into the queue of a key ([`quorate_store::waiters`]), has
-//! it take its turn there, or takes it out. It reads as far as a log is concerned, so it is logged
-//! only where a leader has no lease, and no other replica runs it.
+//! A blocked client waits on a key for a condition ([`WaitCondition`]), such as a list element or a stream
+//! entry after a given ID. The wait operation adds the client to the key's queue
+//! ([`quorate_store::waiters`]), claims its turn, or removes it. The operation counts as a read, so
+//! it is logged only if the leader has no lease, and followers never run it.
 //!
-//! A second operation, the *guard*, fails unless a key is empty. It depends only on the key's value,
-//! so it can be part of a transaction.
+//! A second operation, the *guard*, fails unless a key is empty. It depends only on the key's
+//! value, so it can be part of a transaction.
 
 use super::spec::{CommandGroup, Doc, KEY, READONLY, Spec, Split, data};
 use super::streams::read::has_after;
@@ -17,9 +17,9 @@ use quorate_store::list::ListRef;
 use quorate_store::number::parse_int;
 use quorate_store::stream::{EntryId, Stream};
 use quorate_store::tables::{KeyRef, Tables};
-use quorate_store::waiters::{ALL, Stand, Waiter};
+use quorate_store::waiters::{ALL, WaitTarget, Waiter};
 
-/// Operations that no client can name.
+/// Internal operations, which clients cannot call by name.
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(empty)", arity: 3, flags: READONLY, keys: KEY, run: data(378, guard, Split::Single),
@@ -38,81 +38,82 @@ const fn doc(summary: &'static str) -> Doc {
     }
 }
 
-/// The code of the operation.
+/// The opcode of the wait operation.
 const WAIT: OpCode = OpCode(379);
 
-/// The code of the guard, whose arguments are a key and an encoded [`Wanted`].
+/// The code of the guard, whose arguments are a key and an encoded [`WaitCondition`].
 pub(super) const GUARD: OpCode = OpCode(378);
 
 /// The reply of a guard whose key is not empty. Clients never see it.
 pub(super) const NOT_EMPTY: &[u8] = b"-NOTEMPTY\r\n";
 
-/// What a client waits for in a key.
+/// The condition that a blocked client waits for on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Wanted {
+pub(super) enum WaitCondition {
     /// An element of a list.
     List,
     /// A member of a sorted set.
     SortedSet,
-    /// An entry that is added to a stream from now on. The leader says behind which id that is.
+    /// Any stream entry added from now on. The leader converts this to `After` with the stream's
+    /// last ID.
     Next,
-    /// An entry of a stream behind this one.
+    /// A stream entry after this ID.
     After(EntryId),
-    /// An entry of a stream that this group was not delivered.
+    /// A stream entry that has not been delivered to this consumer group.
     Group(Vec<u8>),
 }
 
-impl Wanted {
-    /// Its bytes in a queue.
+impl WaitCondition {
+    /// Encodes the condition for storage in a wait queue.
     pub(super) fn bytes(&self) -> Vec<u8> {
         match self {
-            Wanted::List => vec![b'l'],
-            Wanted::SortedSet => vec![b'z'],
-            Wanted::Next => vec![b'n'],
-            Wanted::After(EntryId { ms, seq }) => {
+            WaitCondition::List => vec![b'l'],
+            WaitCondition::SortedSet => vec![b'z'],
+            WaitCondition::Next => vec![b'n'],
+            WaitCondition::After(EntryId { ms, seq }) => {
                 [&b"a"[..], &ms.to_be_bytes(), &seq.to_be_bytes()].concat()
             }
-            Wanted::Group(name) => [b"g", &name[..]].concat(),
+            WaitCondition::Group(name) => [b"g", &name[..]].concat(),
         }
     }
 }
 
-/// Reads the bytes of a want.
-pub(super) fn read_want(bytes: &[u8]) -> Option<Wanted> {
+/// Decodes a wait condition.
+pub(super) fn decode_condition(bytes: &[u8]) -> Option<WaitCondition> {
     let (kind, mut rest) = bytes.split_first()?;
     Some(match kind {
-        b'l' => Wanted::List,
-        b'z' => Wanted::SortedSet,
-        b'n' => Wanted::Next,
+        b'l' => WaitCondition::List,
+        b'z' => WaitCondition::SortedSet,
+        b'n' => WaitCondition::Next,
         b'a' => {
             let [ms, seq] = [take(&mut rest)?, take(&mut rest)?].map(u64::from_be_bytes);
-            Wanted::After(EntryId { ms, seq })
+            WaitCondition::After(EntryId { ms, seq })
         }
-        b'g' => Wanted::Group(rest.to_vec()),
+        b'g' => WaitCondition::Group(rest.to_vec()),
         _ => return None,
     })
 }
 
-/// What a client that waits has to do with a queue.
+/// A blocked client's action on a key's wait queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum QueueStep {
-    /// It waits from now on, or again.
+    /// Joins or rejoins the queue.
     Wait,
-    /// It was told and pops so many elements at most right after this.
+    /// Claims the turn after a wake-up. The next operation pops at most this many elements.
     Take(u32),
-    /// It waits no more.
+    /// Leaves the queue.
     Leave,
 }
 
-/// The answer to one that waits.
+/// The leader's reply to a client that joins a wait queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Received {
-    /// Its place in the queue.
-    pub place: u64,
+pub(crate) struct WaitReply {
+    /// The client's position in the queue.
+    pub position: u64,
     /// The state of the key.
     pub status: KeyStatus,
-    /// What it waits for from now on.
-    pub want: Vec<u8>,
+    /// The encoded condition that the client waits for from now on.
+    pub condition: Vec<u8>,
 }
 
 /// The state of a key, as reported to a client that joins its queue.
@@ -121,7 +122,7 @@ pub(crate) enum KeyStatus {
     /// The key is empty.
     Empty = 0,
     /// The client has the turn.
-    Told = 1,
+    Woken = 1,
     /// The key is not empty, but other clients may be served first.
     Behind = 2,
     /// The key looks empty, possibly through an expiry that is not logged yet. The next leader could
@@ -129,7 +130,8 @@ pub(crate) enum KeyStatus {
     Expired = 3,
 }
 
-/// Appends the operation by which a client takes a step at a queue. `head` names the key's place.
+/// Appends an operation that performs `step` on a key's wait queue. `head` supplies the key's
+/// partition, table and hash.
 pub(crate) fn push(
     batch: &mut Batch,
     head: OpHead,
@@ -148,7 +150,7 @@ pub(crate) fn push(
     words.extend_from_slice(&elements.to_le_bytes());
     words.extend_from_slice(&place.to_le_bytes());
     words.extend_from_slice(&waiter.node.0.to_le_bytes());
-    words.extend_from_slice(&waiter.arbiter.to_le_bytes());
+    words.extend_from_slice(&waiter.worker.to_le_bytes());
     words.extend_from_slice(&waiter.client.to_le_bytes());
     words.extend_from_slice(&waiter.call.to_le_bytes());
     words.extend_from_slice(&waiter.key.to_le_bytes());
@@ -156,24 +158,24 @@ pub(crate) fn push(
     batch.push(OpHead { code: WAIT, resp3: false, ..head }, [key, &words]);
 }
 
-/// Bytes before the want.
+/// The length of the fixed-size fields that precede the wait condition.
 const HEAD_BYTES: usize = 1 + 4 + 8 + 2 + 2 + 8 + 4 + 2;
 
-/// Takes so many bytes off the front.
+/// Removes and returns the first `N` bytes.
 fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     let (first, rest) = bytes.split_first_chunk()?;
     *bytes = rest;
     Some(*first)
 }
 
-/// Reads what [`push`] wrote; the rest of the bytes is the want.
+/// Decodes the fixed-size fields written by [`push`], and leaves the wait condition in `bytes`.
 fn read(bytes: &mut &[u8]) -> Option<(QueueStep, Waiter, u64)> {
     let [step] = take(bytes)?;
     let elements = u32::from_le_bytes(take(bytes)?);
     let place = u64::from_le_bytes(take(bytes)?);
     let waiter = Waiter {
         node: NodeId(u16::from_le_bytes(take(bytes)?)),
-        arbiter: u16::from_le_bytes(take(bytes)?),
+        worker: u16::from_le_bytes(take(bytes)?),
         client: u64::from_le_bytes(take(bytes)?),
         call: u32::from_le_bytes(take(bytes)?),
         key: u16::from_le_bytes(take(bytes)?),
@@ -187,32 +189,33 @@ fn read(bytes: &mut &[u8]) -> Option<(QueueStep, Waiter, u64)> {
     Some((step, waiter, place))
 }
 
-/// A client takes a step at the queue of a key.
+/// Handles the wait operation: applies a client's action to the key's queue.
 fn wait(call: &mut Call<'_>) {
     let mut want = call.args.get(1);
     let Some((step, waiter, place)) = read(&mut want) else { return call.reply.error(SYNTAX) };
     let (table, hash, key) = (call.table, call.hash, call.args.get(0));
-    let mut stand = Stand { table, hash, key, want, place };
+    let mut stand = WaitTarget { table, hash, key, want, place };
     let now = call.now;
     match step {
         QueueStep::Wait => {
             let after;
-            if read_want(want) == Some(Wanted::Next) {
+            if decode_condition(want) == Some(WaitCondition::Next) {
                 let stream = call.tables.stream(key_of(stand)).unwrap_or_default();
                 let last = stream.map_or(EntryId::MIN, |stream| stream.log().last_id());
-                after = Wanted::After(last).bytes();
+                after = WaitCondition::After(last).bytes();
                 stand.want = &after;
             }
-            // One that comes for the first time is to hear at once what is wrong with the key.
-            let is_wrong = place == 0 && found(call.tables, stand).is_none();
+            // Wake a first-time waiter at once if the key has the wrong type, so that it gets the
+            // error.
+            let is_wrong = place == 0 && try_available(call.tables, stand).is_none();
             let Some(place) = call.tables.waiters_mut().wait(waiter, stand, now) else {
                 return call.reply.error("ERR too many clients wait");
             };
             call.tables.serve_waiters(available);
-            let status = if call.tables.waiters_mut().tell(waiter) || is_wrong {
-                KeyStatus::Told
+            let status = if call.tables.waiters_mut().take_notification(waiter) || is_wrong {
+                KeyStatus::Woken
             } else if available(call.tables, stand) > 0 {
-                call.tables.waiters_mut().note_behind(waiter, Stand { place, ..stand });
+                call.tables.waiters_mut().note_behind(waiter, WaitTarget { place, ..stand });
                 KeyStatus::Behind
             } else if call.tables.has_expired() {
                 KeyStatus::Expired
@@ -226,7 +229,8 @@ fn wait(call: &mut Call<'_>) {
         }
         QueueStep::Take(elements) => {
             call.tables.waiters_mut().take(waiter, stand, elements, now);
-            // A client that waits for a group is told in other words that its stream is gone.
+            // Report whether the stream exists, because a blocked group reader gets a different
+            // error if it was deleted.
             let is_there = matches!(call.tables.stream(key_of(stand)), Ok(Some(_)));
             call.reply.int(i64::from(is_there));
         }
@@ -235,63 +239,68 @@ fn wait(call: &mut Call<'_>) {
             call.reply.ok();
         }
     }
-    // That a client finds nothing need not be in a log: it would be run again there.
+    // Ignore the expired keys seen here. They would cause the operation to be logged and run a
+    // second time.
     call.tables.forget_expired();
 }
 
 /// Replies nil if the key has nothing of the wanted kind, and [`NOT_EMPTY`] otherwise.
 fn guard(call: &mut Call<'_>) {
     let (key, want) = (call.args.get(0), call.args.get(1));
-    match available(call.tables, Stand { table: call.table, hash: call.hash, key, want, place: 0 })
-    {
+    match available(
+        call.tables,
+        WaitTarget { table: call.table, hash: call.hash, key, want, place: 0 },
+    ) {
         0 => call.reply.nil_array(),
         _ => call.reply.raw(NOT_EMPTY),
     }
 }
 
-/// Reads the answer to [`QueueStep::Wait`]; none if it is an error.
-pub(crate) fn received(reply: &[u8]) -> Option<Received> {
+/// Parses the reply to [`QueueStep::Wait`]. Returns `None` for an error reply.
+pub(crate) fn parse_wait_reply(reply: &[u8]) -> Option<WaitReply> {
     let mut parts =
         reply.strip_prefix(b"*3\r\n:")?.strip_suffix(b"\r\n")?.splitn(4, |byte| *byte == b'\n');
-    let place = parse_int(parts.next()?.strip_suffix(b"\r")?)?.cast_unsigned();
-    let said = parse_int(parts.next()?.strip_prefix(b":")?.strip_suffix(b"\r")?)?;
-    let statuses = [KeyStatus::Empty, KeyStatus::Told, KeyStatus::Behind, KeyStatus::Expired];
-    let status = statuses.into_iter().find(|status| *status as i64 == said)?;
-    // The length of the want.
+    let position = parse_int(parts.next()?.strip_suffix(b"\r")?)?.cast_unsigned();
+    let status_code = parse_int(parts.next()?.strip_prefix(b":")?.strip_suffix(b"\r")?)?;
+    let statuses = [KeyStatus::Empty, KeyStatus::Woken, KeyStatus::Behind, KeyStatus::Expired];
+    let status = statuses.into_iter().find(|status| *status as i64 == status_code)?;
+    // Skip the length line of the wait condition.
     parts.next()?;
-    Some(Received { place, status, want: parts.next()?.to_vec() })
+    Some(WaitReply { position, status, condition: parts.next()?.to_vec() })
 }
 
-/// How many clients can be served that want this of a key.
-pub(super) fn available(tables: &mut Tables, stand: Stand<'_>) -> usize {
-    found(tables, stand).unwrap_or(0)
+/// Returns how many clients with this wait condition the key can serve.
+pub(super) fn available(tables: &mut Tables, stand: WaitTarget<'_>) -> usize {
+    try_available(tables, stand).unwrap_or(0)
 }
 
-/// So many entries are counted that a group was not delivered: each of them may call a client.
+/// The maximum number of undelivered entries counted for a consumer group. Each entry may wake one
+/// client.
 const ENTRIES_COUNTED_MAX: usize = 64;
 
-/// The same; nothing if the key holds something in which there will never be what is wanted.
-fn found(tables: &mut Tables, stand: Stand<'_>) -> Option<usize> {
+/// Like [`available`], but returns `None` if the condition can never be met, for example because
+/// the key has the wrong type.
+fn try_available(tables: &mut Tables, stand: WaitTarget<'_>) -> Option<usize> {
     let key = key_of(stand);
-    match read_want(stand.want)? {
-        Wanted::List => tables.list(key).ok().map(ListRef::len),
-        Wanted::SortedSet => tables.sorted_set(key).ok().map(|set| set.len()),
-        Wanted::Next => None,
-        Wanted::After(id) => {
+    match decode_condition(stand.want)? {
+        WaitCondition::List => tables.list(key).ok().map(ListRef::len),
+        WaitCondition::SortedSet => tables.sorted_set(key).ok().map(|set| set.len()),
+        WaitCondition::Next => None,
+        WaitCondition::After(id) => {
             let log = tables.stream(key).ok()?.map(Stream::log);
             Some(if log.is_some_and(|log| has_after(log, id)) { ALL } else { 0 })
         }
-        // Where the group is gone, all who wait for it are to hear so.
-        Wanted::Group(name) => {
+        // If the stream or group is gone, wake all waiters so that they get the error.
+        WaitCondition::Group(name) => {
             let Ok(Some(stream)) = tables.stream(key) else { return Some(ALL) };
             let Some(group) = stream.group(&name) else { return Some(ALL) };
-            let Some(first) = group.facts().last.next() else { return Some(0) };
+            let Some(first) = group.state().last.next() else { return Some(0) };
             let entries = stream.log().range(first, EntryId::MAX);
             Some(entries.take(ENTRIES_COUNTED_MAX).count())
         }
     }
 }
 
-fn key_of(stand: Stand<'_>) -> KeyRef<'_> {
+fn key_of(stand: WaitTarget<'_>) -> KeyRef<'_> {
     KeyRef { table: stand.table, hash: stand.hash, name: stand.key }
 }

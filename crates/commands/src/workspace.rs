@@ -1,8 +1,8 @@
-//! Where the commands of a script run: on copies of their keys, whichever partitions those are of.
+//! The workspace in which a script's commands run, on private copies of keys from any partition.
 //!
-//! A key is copied when it is first changed. The copy of a large collection shares its blocks with the
-//! original. What is written is noted as [`effects`], each for one partition. Nothing outside the workspace
-//! changes, so a run that is given up leaves no trace.
+//! A key is copied no later than its first write. The copy of a large collection shares its blocks
+//! with the original. Writes are recorded as [`effects`], each addressed to one partition. Nothing
+//! outside the workspace changes, so an aborted run has no side effects.
 
 mod replay;
 mod several;
@@ -11,14 +11,14 @@ mod whole;
 pub use self::replay::{REPLAY_MAX, REPLAY_SHORT, ReplayTime};
 use super::argv::Argv;
 use super::effects::{self, EFFECT, GROWING_EFFECT};
-use super::plan::{self, Placing, Plan};
+use super::plan::{self, Plan, RoutingContext};
 use super::reply::Reply;
-use super::spec::{DENYOOM, STREAM_BLOCKS, STRETCHES, Spec};
+use super::spec::{DENYOOM, GROWS_VALUES, STREAM_BLOCKS, Spec};
 use super::ttl::ScriptTtls;
 use super::{Redis, refusal_text, with_block_size};
 use hashbrown::HashTable;
 use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex};
-use quorate_batch::machine::{Effort, Machine, Scope};
+use quorate_batch::machine::{Scope, StateMachine, TxnCost};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::source::KeySource;
 use quorate_batch::{Batch, Op, OpCode};
@@ -27,51 +27,58 @@ use quorate_store::key_state::HeldValue;
 use quorate_store::tables::{Access, KeyHasher, KeyRef, Tables};
 use std::ops::Range;
 
-/// Keys that a script, or those that commit together, may touch.
+/// The maximum number of keys that a script, or a group of scripts that commit together, may
+/// access.
 pub const SCRIPT_KEYS_MAX: usize = 1 << 18;
 
-/// A workspace that has taken more is made anew.
-const KEPT_KEYS_MAX: usize = 256;
-const KEPT_BYTES_MAX: usize = 1 << 20;
+/// The capacity limits for reusing a workspace. A larger workspace is reallocated when it is
+/// cleared.
+const RETAINED_KEYS_MAX: usize = 256;
+const RETAINED_BYTES_MAX: usize = 1 << 20;
 
 const EVENTUAL: &str =
     "ERR scripts cannot be had of tables of mode eventual: no moment is the same for all copies";
 
-/// Why a run cannot go on.
+/// The reason why a script run must abort.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Obstacle {
-    /// Its source lacks a key, or a whole partition.
-    Lacks,
-    /// It changes more than one step may.
-    TooMuch,
+pub enum AbortReason {
+    /// The key source lacks a required key or whole partition.
+    MissingKey,
+    /// The run exceeds a limit on the keys it accesses or the bytes it writes.
+    LimitExceeded,
 }
 
-/// Copies of keys, and what was done to them. It is used again and keeps its buffers.
+/// A script's key copies and recorded effects. A workspace is reused across runs and keeps its
+/// buffers.
 #[derive(Debug)]
 pub struct Workspace {
     scratch: Tables,
     copies: Vec<KeyCopy>,
-    /// Places in `copies`, by hash.
+    /// Indexes into `copies`, by key hash.
     index: HashTable<usize>,
     names: Vec<u8>,
-    /// The command under way.
+    /// A buffer for the current command.
     command: Batch,
     effects: Batch,
     /// Effects that were replaced by the final states of their keys.
     replaced: Batch,
-    /// If recorded: each key once for every command that changed it.
+    /// The changed keys, if recording is enabled. A key appears once for every command that changed
+    /// it.
     changed: Option<Vec<Vec<u8>>>,
-    /// The code of the effects. As in Redis, the first write decides whether the script needs memory.
+    /// The opcode of the effects. As in Redis, the first write decides whether the memory limit
+    /// applies to the script.
     kind: Option<OpCode>,
     emptied: [bool; TABLES],
-    /// What commands have stretched values by, and the sum of that in bytes.
-    effort: Effort,
+    /// The growth of values beyond the commands' arguments. `cost` enforces the cost limit, and
+    /// `grown` is the total in bytes.
+    cost: TxnCost,
     grown: usize,
     replay: ReplayTime,
-    /// Bytes of the copies when they were made, and how many the script may add, or note as effects.
+    /// The initial size of the copies in bytes. `bytes_max` limits both the growth beyond this size
+    /// and the size of the effects.
     copied_bytes: usize,
     bytes_max: usize,
-    dice: u64,
+    rng_state: u64,
 }
 
 #[derive(Debug)]
@@ -79,8 +86,8 @@ struct KeyCopy {
     table: TableIndex,
     hash: u64,
     name: Range<usize>,
-    /// What time it is for the key.
-    stamp: Millis,
+    /// The timestamp at which commands on this key run.
+    timestamp: Millis,
     is_written: bool,
 }
 
@@ -91,7 +98,7 @@ impl KeyCopy {
 }
 
 impl Workspace {
-    /// An empty one, in which a script may write `bytes_max` bytes.
+    /// Creates an empty workspace in which a script may write up to `bytes_max` bytes.
     pub fn new(hasher: KeyHasher, bytes_max: usize) -> Workspace {
         Workspace {
             scratch: Tables::new(hasher),
@@ -104,24 +111,25 @@ impl Workspace {
             changed: None,
             kind: None,
             emptied: [false; TABLES],
-            effort: Effort::default(),
+            cost: TxnCost::default(),
             grown: 0,
             replay: ReplayTime::default(),
             copied_bytes: 0,
             bytes_max,
-            dice: 0,
+            rng_state: 0,
         }
     }
 
-    /// Says up to where collections are small.
+    /// Sets the size limits for the compact encodings of collections.
     pub fn set_thresholds(&mut self, thresholds: Thresholds) {
         self.scratch.set_thresholds(thresholds);
     }
 
-    /// A run begins in an empty workspace. What it draws by chance follows from `seed`.
+    /// Starts a run in an empty workspace. `seed` determines the run's random choices, and
+    /// `ignores_memory` exempts it from the memory limit.
     pub fn begin(&mut self, seed: u64, ignores_memory: bool) {
         self.scratch.seed(seed);
-        self.dice = seed;
+        self.rng_state = seed;
         self.kind = ignores_memory.then_some(EFFECT);
     }
 
@@ -136,35 +144,35 @@ impl Workspace {
         self.changed.as_deref().unwrap_or_default()
     }
 
-    /// Runs a command on data whose number of words is right, and appends its reply.
+    /// Runs a data command and appends its reply. The caller must have checked the arity.
     ///
     /// # Errors
-    /// When the run has to be given up.
+    /// Returns the reason if the run must abort.
     pub fn execute(
         &mut self,
         spec: &Spec,
         argv: Argv<'_>,
-        place: &Placing<'_>,
+        place: &RoutingContext<'_>,
         source: &mut dyn KeySource,
         reply: &mut Vec<u8>,
-    ) -> Result<(), Obstacle> {
+    ) -> Result<(), AbortReason> {
         let mut refuse = |error: &str| {
             Reply::new(reply, false).error(error);
             Ok(())
         };
-        let Some(data) = spec.data().filter(|_| !place.atlas.is_eventual(place.table)) else {
+        let Some(data) = spec.data().filter(|_| !place.slot_map.is_eventual(place.table)) else {
             return refuse(EVENTUAL);
         };
         if spec.access() == Access::Write && self.kind.is_none() {
             let grows = spec.flags & DENYOOM != 0;
-            if grows && source.room() == 0 {
-                return refuse(&refusal_text(&Refusal::Full));
+            if grows && source.memory_budget() == 0 {
+                return refuse(&refusal_text(&Refusal::OutOfMemory));
             }
             self.kind = Some(if grows { GROWING_EFFECT } else { EFFECT });
         }
-        let one = plan::route_one(spec, argv, place).filter(|_| data.reach.is_none());
+        let one = plan::route_one(spec, argv, place).filter(|_| data.visit_keys.is_none());
         if one.is_none() {
-            if let Plan::Refused(error) = plan::plan(spec, argv, place) {
+            if let Plan::Rejected(error) = plan::plan(spec, argv, place) {
                 return refuse(&error);
             }
             if spec.scope() != Scope::Keys {
@@ -197,24 +205,24 @@ impl Workspace {
         op: &Op<'_>,
         source: &mut dyn KeySource,
         reply: &mut Vec<u8>,
-    ) -> Result<(), Obstacle> {
+    ) -> Result<(), AbortReason> {
         let name = op.args.get((spec.keys.first as usize).saturating_sub(1));
         let key = KeyRef { table: op.head.table, hash: op.head.hash, name };
         let access = spec.access();
         if access == Access::Read && self.find(key).is_none() {
-            source.open(op.head.partition, key).ok_or(Obstacle::Lacks)?;
+            source.open(op.head.partition, key).ok_or(AbortReason::MissingKey)?;
             if source.read(op, key, reply) {
                 return Ok(());
             }
         }
         let stamp = self.copy(op.head.partition, key, access, source)?;
-        if self.run(spec, op, stamp, source.room(), reply)? {
-            self.note(op, stamp)?;
+        if self.run(spec, op, stamp, source.memory_budget(), reply)? {
+            self.record_effect(op, stamp)?;
         }
         Ok(())
     }
 
-    /// Runs an operation on the copies. Tells whether it may have changed them.
+    /// Runs an operation on the copies. Returns whether it may have changed them.
     fn run(
         &mut self,
         spec: &Spec,
@@ -222,37 +230,42 @@ impl Workspace {
         stamp: Millis,
         room: usize,
         reply: &mut Vec<u8>,
-    ) -> Result<bool, Obstacle> {
+    ) -> Result<bool, AbortReason> {
         let (access, begun) = (spec.access(), reply.len());
-        if access == Access::Write && spec.flags & STRETCHES != 0 {
+        if access == Access::Write && spec.flags & GROWS_VALUES != 0 {
             let held = self.scratch.value_bytes(op.head.table, op.head.hash, op.args.get(0));
             let growth = Redis::growth(op, &mut || held);
             if growth > room.saturating_sub(self.grown) && self.kind == Some(GROWING_EFFECT) {
-                Redis::refuse(&Refusal::Full, reply);
+                Redis::refuse(&Refusal::OutOfMemory, reply);
                 return Ok(false);
             }
-            self.effort.add(growth).map_err(|_| Obstacle::TooMuch)?;
+            self.cost.add(growth).map_err(|_| AbortReason::LimitExceeded)?;
             self.grown = self.grown.saturating_add(growth);
         }
         self.scratch.begin(stamp, access);
         match &mut self.changed {
-            Some(changed) if access == Access::Write && !self.scratch.is_heard() => {
-                self.scratch.hear(true);
+            Some(changed) if access == Access::Write && !self.scratch.is_recording_events() => {
+                self.scratch.record_events(true);
                 Redis::run(op, &mut self.scratch, stamp, reply);
-                changed.extend(self.scratch.take_told().into_keys().map(|(_, key)| key));
+                changed.extend(self.scratch.take_changed_keys().into_keys().map(|(_, key)| key));
             }
             _ => Redis::run(op, &mut self.scratch, stamp, reply),
         }
-        // A write whose reply is too long was carried out all the same.
-        let told = &reply[begun..];
-        Ok(access == Access::Write && (!Redis::has_failed(told) || told.starts_with(b"-UNKNOWN")))
+        // An `UNKNOWN` error means that the write was applied but its reply was too long.
+        let written = &reply[begun..];
+        Ok(access == Access::Write
+            && (!Redis::has_failed(written) || written.starts_with(b"-UNKNOWN")))
     }
 
-    /// Notes an operation as an effect.
-    fn note(&mut self, op: &Op<'_>, stamp: Millis) -> Result<(), Obstacle> {
+    /// Records an operation as an effect.
+    fn record_effect(&mut self, op: &Op<'_>, stamp: Millis) -> Result<(), AbortReason> {
         let kind = self.kind.unwrap_or(EFFECT);
         effects::push(&mut self.effects, kind, (op.head, stamp), op.args.iter());
-        if self.effects.written_bytes() > self.bytes_max { Err(Obstacle::TooMuch) } else { Ok(()) }
+        if self.effects.encoded_len() > self.bytes_max {
+            Err(AbortReason::LimitExceeded)
+        } else {
+            Ok(())
+        }
     }
 
     fn find(&self, key: KeyRef<'_>) -> Option<usize> {
@@ -263,39 +276,45 @@ impl Workspace {
         self.index.find(key.hash, is_it).copied()
     }
 
-    /// Sees to it that there is a copy of the key. Tells its stamp.
+    /// Copies the key into the workspace unless it is already there. Returns the key's timestamp.
     fn copy(
         &mut self,
         partition: PartitionId,
         key: KeyRef<'_>,
         access: Access,
         source: &mut dyn KeySource,
-    ) -> Result<Millis, Obstacle> {
+    ) -> Result<Millis, AbortReason> {
         let is_written = access == Access::Write;
         if let Some(at) = self.find(key) {
             self.copies[at].is_written |= is_written;
-            return Ok(self.copies[at].stamp);
+            return Ok(self.copies[at].timestamp);
         }
         if self.copies.len() >= SCRIPT_KEYS_MAX || self.names.len() > self.bytes_max {
-            return Err(Obstacle::TooMuch);
+            return Err(AbortReason::LimitExceeded);
         }
-        let stamp = source.open(partition, key).ok_or(Obstacle::Lacks)?;
+        let timestamp = source.open(partition, key).ok_or(AbortReason::MissingKey)?;
         let KeyRef { table, hash, name } = key;
         if !self.emptied[table.index()]
-            && let Some(held) = source.image(partition, key)
+            && let Some(held) = source.snapshot(partition, key)
         {
             self.copied_bytes += held.value.bytes();
-            self.scratch.begin(stamp, Access::Write);
+            self.scratch.begin(timestamp, Access::Write);
             self.scratch.adopt(key, held);
         }
         let start = self.names.len();
         self.names.extend_from_slice(name);
         self.index.insert_unique(hash, self.copies.len(), |at| self.copies[*at].hash);
-        self.copies.push(KeyCopy { table, hash, name: start..self.names.len(), stamp, is_written });
-        Ok(stamp)
+        self.copies.push(KeyCopy {
+            table,
+            hash,
+            name: start..self.names.len(),
+            timestamp,
+            is_written,
+        });
+        Ok(timestamp)
     }
 
-    /// What the run has done, in order.
+    /// Returns the run's effects, in order.
     pub fn effects(&self) -> &Batch {
         &self.effects
     }
@@ -306,17 +325,19 @@ impl Workspace {
         ttls.record(&self.effects);
     }
 
-    /// Bytes by which it has stretched values, beyond those of its effects.
+    /// Returns the number of bytes by which the run has grown values, beyond the size of its
+    /// effects.
     pub fn grown(&self) -> usize {
         self.grown
     }
 
-    /// The tables that it has emptied.
+    /// Returns the tables that the run has flushed.
     pub fn emptied(&self) -> impl Iterator<Item = TableIndex> {
         TableIndex::all().filter(|table| self.emptied[table.index()])
     }
 
-    /// Gives away what the keys hold that it may have written.
+    /// Moves the value of each key that the run may have written out of the workspace and passes it
+    /// to `take`.
     pub fn take_written(&mut self, mut take: impl FnMut(KeyRef<'_>, Option<HeldValue>)) {
         for copy in self.copies.iter().filter(|copy| copy.is_written) {
             let key = copy.key(&self.names);
@@ -332,10 +353,10 @@ impl Workspace {
         self.names.clear();
     }
 
-    /// Forgets the run.
+    /// Resets the workspace for the next run.
     pub fn clear(&mut self) {
         let buffers = self.names.capacity() + self.effects.capacity() + self.command.capacity();
-        let is_large = self.copies.capacity() > KEPT_KEYS_MAX || buffers > KEPT_BYTES_MAX;
+        let is_large = self.copies.capacity() > RETAINED_KEYS_MAX || buffers > RETAINED_BYTES_MAX;
         if is_large || !self.replaced.is_empty() {
             let thresholds = self.scratch.thresholds();
             *self = Workspace::new(self.scratch.hasher(), self.bytes_max);
@@ -345,6 +366,6 @@ impl Workspace {
         self.effects.clear();
         self.changed = None;
         (self.grown, self.replay) = (0, ReplayTime::default());
-        (self.emptied, self.effort, self.copied_bytes) = ([false; TABLES], Effort::default(), 0);
+        (self.emptied, self.cost, self.copied_bytes) = ([false; TABLES], TxnCost::default(), 0);
     }
 }

@@ -7,10 +7,10 @@
 //! table that its transaction changed.
 
 use super::argv::Argv;
-use super::facts::{Facts, WriteGuarantee};
 use super::rename::table_index;
 use super::scripts::ScriptCommand;
 use super::spec::{Run, Spec, WRITE};
+use super::stats::{NodeStats, WriteGuarantee};
 use quorate_base::ids::{TableIndex, TableSet};
 
 /// The tables of one connection's writes.
@@ -48,7 +48,7 @@ impl WrittenTables {
 
     /// Returns the guarantee that all writes since the previous call meet. Without such writes, it
     /// repeats the previous result. Without any writes, it describes the `selected` table.
-    pub(super) fn guarantee(&mut self, selected: TableIndex, facts: &Facts) -> WriteGuarantee {
+    pub(super) fn guarantee(&mut self, selected: TableIndex, facts: &NodeStats) -> WriteGuarantee {
         if !self.recent.is_empty() {
             self.reported = std::mem::take(&mut self.recent);
         }

@@ -1,15 +1,46 @@
-//! `cluster.yaml` as a [`Config`] that is already valid.
+//! Parses `cluster.yaml` into a validated [`Config`].
 //!
-//! One file describes the whole cluster and is the same on every node; which of the nodes a
-//! process is, it is told on the command line. Whatever could be wrong is found while the file is
-//! read, with its line, so nothing behind this module checks a setting again.
+//! One file describes the whole cluster and is the same on every node. A command-line option
+//! selects which node a process is. Every setting is validated during parsing, and errors include
+//! the line number, so no other code needs to check a setting again.
 //!
-//! Some fields form the cluster (ids, addresses, partitions, classes of tables, the election
-//! timeout): nodes that disagree about them would place keys differently or break each other's
-//! leases, so [`Config::digest`] sums them up and nodes compare it when they meet. Fewer of them
-//! are settled for as long as there is data ([`Config::layout`]): a node may move to another host.
-//! The others (data folder, limits, logging, arbiters, bind address) each node may have its own
-//! way.
+//! # Example
+//!
+//! ```text
+//! cluster: shop
+//! nodes:
+//!   - { id: 1, host: a, client: 7001, peer: 7101, http: 7201 }
+//!   - { id: 2, host: b, client: 7001, peer: 7101, http: 7201 }
+//!   - { id: 3, host: c, client: 7001, peer: 7101, http: 7201 }
+//! tables:
+//!   - { index: 1, name: cache, replicas: 1, durability: none }
+//! ```
+//!
+//! A *table* is a keyspace chosen with `SELECT`. Its *storage class* ([`Class`]) is its consistency
+//! mode, replica count and durability. This file has two classes: table 1 is unreplicated and in
+//! memory, and the other 15 tables default to three synced replicas. Each class gets its own 12
+//! partitions.
+//!
+//! # Which settings must match
+//!
+//! | Settings | Rule | Checked with |
+//! | --- | --- | --- |
+//! | Node IDs, addresses, partitions, table classes, election timeout | Equal on all nodes | [`Config::digest`] |
+//! | Node IDs, partitions, placement of tables | Fixed while data exists | [`Config::layout`] |
+//! | Data directory, limits, logging, worker threads, bind address | May differ per node | |
+//!
+//! Nodes that disagreed on the first group would place keys differently or violate each other's
+//! leases, so they compare digests when they connect. The second group is smaller, so that a node
+//! can move to another host.
+//!
+//! # Modules
+//!
+//! ```text
+//! text -> yaml (tree with locations) -> read (validation) -> Config
+//! ```
+//!
+//! `table`, `replication`, `limits` and `security` define the groups of settings. `placement`
+//! assigns partitions to nodes.
 
 #![forbid(unsafe_code)]
 
@@ -25,8 +56,8 @@ pub use limits::Limits;
 pub(crate) use replication::HEARTBEATS_PER_ELECTION;
 pub use replication::Replication;
 pub use security::{Encryption, Secret, Security, Tls};
-pub(crate) use table::{COPIES_MAX, REPLICAS};
 pub use table::{Class, Conflict, Durability, Mode, Table};
+pub(crate) use table::{EVENTUAL_REPLICAS_MAX, REPLICAS};
 
 use log::LevelFilter;
 use placement::Classes;
@@ -37,90 +68,90 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-/// Where nodes keep their data when the file does not say.
+/// The default data directory.
 pub(crate) const DATA: &str = "./data";
-/// How many partitions a cluster has when its file does not say.
+/// The default number of partitions.
 pub(crate) const PARTITIONS: u16 = 12;
-/// How many partitions a cluster may have in each storage class.
+/// The maximum number of partitions per storage class.
 pub(crate) const PARTITIONS_MAX: u16 = 4096;
 
-/// A longer file is not read: every node there may be takes a small part of it.
+/// The maximum size of a configuration file. Even the largest cluster needs only a fraction of it.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// How many nodes a cluster may have.
+/// The maximum number of nodes in a cluster.
 pub const NODES_MAX: usize = 64;
-/// How many arbiters a node may have.
-pub const ARBITERS_MAX: usize = 256;
+/// The maximum number of worker threads per node.
+pub const WORKER_THREADS_MAX: usize = 256;
 
-/// How many storage classes there can be: of one replica with each durability, of more with the
-/// two that have a log.
+/// The maximum number of strong storage classes: a single replica with any durability, or several
+/// replicas with one of the two durabilities that have a log.
 const CLASSES_MAX: usize = Durability::ALL.len() + (REPLICAS.len() - 1) * 2;
 
-/// A cluster's settings.
+/// A cluster's validated settings.
 ///
-/// What forms the cluster can only be read; what each node decides for itself can be set.
+/// Settings that all nodes must share are read-only. Per-node settings are public fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     cluster: String,
-    /// By id.
+    /// The nodes, sorted by ID.
     nodes: Vec<Node>,
     partitions: u16,
-    /// By index, all [`TABLES`] of them.
+    /// All [`TABLES`] tables, by index.
     tables: Vec<Table>,
     classes: Classes,
-    /// The table that `/get` and `/put` work on, over HTTP.
+    /// The table used by the HTTP endpoints `/get` and `/put`.
     pub http_table: TableIndex,
-    /// Where nodes keep their data, each in a folder of its own below it
-    /// ([`Config::data_of`]). A relative path starts at the process's working directory.
+    /// The parent of the nodes' data directories ([`Config::data_dir`]). A relative path is resolved
+    /// against the process's working directory.
     pub data: PathBuf,
-    /// When replicas elect, and how much log they keep.
+    /// The election timing and log retention settings.
     pub replication: Replication,
-    /// The address that listeners bind to, where it is not the node's host.
+    /// The address that listeners bind to. Defaults to the node's host.
     pub bind: Option<String>,
-    /// Threads that serve keys, on each node.
+    /// The number of worker threads that serve keys on each node.
     pub arbiters: usize,
-    /// The greatest of everything that clients can make great.
+    /// The limits on resources that clients can consume.
     pub limits: Limits,
-    /// Who may come in.
+    /// The authentication and TLS settings.
     pub security: Security,
-    /// What is logged.
+    /// The most verbose level that is logged.
     pub log_level: LevelFilter,
     /// Whether a starting node drops keys that it cannot decode from its snapshots, instead of exiting.
     /// Only the command line sets this.
     pub skip_unreadable_keys: bool,
-    /// The file that says so; none where there is none.
+    /// The absolute path of the configuration file, if the settings came from one.
     pub file: Option<PathBuf>,
 }
 
-/// One node's entry.
+/// One node's entry in the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// Its number.
+    /// The node's ID.
     pub id: NodeId,
-    /// The name or address at which clients and peers reach it.
+    /// The host name or IP address at which clients and peers reach the node.
     pub host: String,
-    /// Its port for Redis clients.
+    /// The port for Redis clients.
     pub client: u16,
-    /// Another one that speaks TLS; `client` then does not.
+    /// An additional client port that uses TLS. If it is set, `client` is plaintext.
     pub tls_client: Option<u16>,
-    /// Its port for the other nodes.
+    /// The port for connections from other nodes.
     pub peer: u16,
-    /// Its port for HTTP.
+    /// The HTTP port.
     pub http: u16,
 }
 
 /// One of a node's listeners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Service {
-    /// Redis clients.
+    /// The listener for Redis clients.
     Client,
-    /// The other nodes.
+    /// The listener for other nodes.
     Peer,
-    /// Health, status, metrics.
+    /// The HTTP listener for health, status and metrics.
     Http,
 }
 
 impl Service {
-    /// Its name in `cluster.yaml`.
+    /// Returns the service's name in `cluster.yaml`.
     pub fn name(self) -> &'static str {
         match self {
             Service::Client => "client",
@@ -129,12 +160,12 @@ impl Service {
         }
     }
 
-    /// All of them.
+    /// All services.
     pub const ALL: [Service; 3] = [Service::Client, Service::Peer, Service::Http];
 }
 
 impl Node {
-    /// The port of one of its listeners.
+    /// Returns the port of one of the node's listeners.
     pub fn port(&self, service: Service) -> u16 {
         match service {
             Service::Client => self.client,
@@ -143,32 +174,33 @@ impl Node {
         }
     }
 
-    /// Where others reach one of its listeners, as `host:port`.
+    /// Returns the advertised address of one of the node's listeners, as `host:port`.
     pub fn address(&self, service: Service) -> String {
         host_and_port(&self.host, self.port(service))
     }
 }
 
 impl Config {
-    /// Reads a file.
+    /// Reads and validates a configuration file.
     pub fn load(path: &Path) -> Result<Config> {
         let bytes = read_bounded(path, "cluster.yaml")?;
         let text =
             String::from_utf8(bytes).map_err(|_| unreadable(path, "it is not text in UTF-8"))?;
         let config = Config::parse(&path.display().to_string(), &text)?;
-        // Redis tells the whole path.
+        // Store the absolute path, because that is the form that Redis reports.
         let file = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         Ok(Config { file: Some(file), ..config })
     }
 
-    /// Reads a file's text; `source` is what messages call it.
+    /// Parses and validates configuration text. `source` is the file name to use in error messages.
     pub fn parse(source: &str, text: &str) -> Result<Config> {
         read::config(text).map_err(|fault| Error::Config(fault.render(source)))
     }
 
-    /// A cluster on loopback of nodes 1 to `nodes`, with one arbiter each: node `i` has the ports
-    /// `base + i` for clients, 100 more for peers and 200 more for HTTP. All tables are of the
-    /// default class.
+    /// Returns a loopback cluster of nodes 1 to `nodes`, each with one worker thread.
+    ///
+    /// Node `i` uses port `base + i` for clients, `base + 100 + i` for peers and `base + 200 + i`
+    /// for HTTP. All tables have the default class.
     pub fn local(nodes: u16, base: u16) -> Result<Config> {
         if nodes == 0 || usize::from(nodes) > NODES_MAX {
             return Err(Error::Arguments(format!(
@@ -191,7 +223,7 @@ impl Config {
             peer: base + 100 + i,
             http: base + 200 + i,
         };
-        let tables = tables_of(Class::by_default(usize::from(nodes)));
+        let tables = tables_of(Class::default_for(usize::from(nodes)));
         Ok(Config {
             cluster: "local".to_owned(),
             nodes: (1..=nodes).map(node).collect(),
@@ -211,14 +243,14 @@ impl Config {
         })
     }
 
-    /// Gives all tables so many replicas and this durability, where they are given, as the command
-    /// line asks for.
+    /// Applies the `--replicas` and `--durability` options to all tables. An omitted option uses
+    /// the default.
     pub fn with_class(
         mut self,
         replicas: Option<u8>,
         durability: Option<Durability>,
     ) -> Result<Config> {
-        let mut class = Class::by_default(self.nodes.len());
+        let mut class = Class::default_for(self.nodes.len());
         if let Some(replicas) = replicas {
             class.replicas = Class::check_replicas(replicas.into(), self.nodes.len())
                 .map_err(|problem| Error::Arguments(format!("--replicas: {problem}")))?;
@@ -246,42 +278,42 @@ impl Config {
         self
     }
 
-    /// The cluster's name.
+    /// Returns the cluster's name.
     pub fn cluster(&self) -> &str {
         &self.cluster
     }
 
-    /// The nodes, by id.
+    /// Returns the nodes, sorted by ID.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// The node with this id, if there is one.
+    /// Returns the node with this ID, if any.
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         self.nodes.iter().find(|node| node.id == id)
     }
 
-    /// All tables, by index.
+    /// Returns all tables, by index.
     pub fn tables(&self) -> &[Table] {
         &self.tables
     }
 
-    /// One table.
+    /// Returns the table at `index`.
     pub fn table(&self, index: TableIndex) -> &Table {
         &self.tables[index.index()]
     }
 
-    /// The address that a node's listener binds to, and its port.
+    /// Returns the address and port that a node's listener binds to.
     pub fn bind(&self, node: &Node, service: Service) -> (String, u16) {
         (self.bind.clone().unwrap_or_else(|| node.host.clone()), node.port(service))
     }
 
-    /// The folder that is a node's own, of everything it writes.
-    pub fn data_of(&self, node: NodeId) -> PathBuf {
+    /// Returns a node's data directory, which contains everything that the node writes.
+    pub fn data_dir(&self, node: NodeId) -> PathBuf {
         self.data.join(format!("node-{node}"))
     }
 
-    /// Seeds the hash that places a key within its table.
+    /// Returns the seed of the hash that places a key within its table.
     pub fn hash_seed(&self) -> u64 {
         fnv1a(format!("hash seed of {}", self.cluster).as_bytes())
     }
@@ -329,11 +361,13 @@ impl Config {
         fnv1a(text.as_bytes())
     }
 
-    /// What must stay as it is for a node to find its data again, by name: which keys are in which
-    /// partition, and which nodes hold that. Hosts and ports may change, and so may the durability
-    /// of a class as a whole, but for `none`. Empty if nothing is kept on disk.
+    /// Returns the settings that must not change while data exists, as name and value pairs. They
+    /// determine which partition holds each key, and which nodes hold each partition.
     ///
-    /// It is written to disk, so its words are written out here.
+    /// Hosts and ports may change. So may the durability of a whole class, except to or from
+    /// `none`. The result is empty if no class is stored on disk.
+    ///
+    /// The text is part of the on-disk format, so it is spelled out here.
     pub fn layout(&self) -> Vec<(&'static str, String)> {
         let kept = |class: &Class| class.durability != Durability::None;
         if !self.classes().iter().any(kept) {
@@ -344,7 +378,7 @@ impl Config {
             let place = if kept(class) { "disk" } else { "memory" };
             format!("{},{},{place}", class.mode.name(), class.replicas)
         });
-        // What a key holds is of another kind where values merge.
+        // Tables that merge concurrent writes store values in a different format.
         let tables = self.tables.iter().map(|table| {
             let class = self.class_of_table(table.index);
             let merges = table.class.is_eventual() && table.conflict == Conflict::Merge;
@@ -364,10 +398,11 @@ fn unreadable(path: &Path, why: impl fmt::Display) -> Error {
     Error::Config(format!("cannot read {}: {why}", path.display()))
 }
 
-/// Reads a short file of some kind.
+/// Reads a file of at most `FILE_BYTES_MAX` bytes. `kind` describes the file in error messages.
 fn read_bounded(path: &Path, kind: &str) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    // A device never ends, whatever it says its length is.
+    // Limit the read itself, because a device file can be endless regardless of its reported
+    // length.
     let read = File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
         .map_err(|cause| unreadable(path, cause))?;
@@ -378,7 +413,7 @@ fn read_bounded(path: &Path, kind: &str) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// All tables, without names and of one class.
+/// Returns all tables, unnamed and with the same class.
 fn tables_of(class: Class) -> Vec<Table> {
     TableIndex::all()
         .map(|index| Table {
@@ -392,7 +427,7 @@ fn tables_of(class: Class) -> Vec<Table> {
         .collect()
 }
 
-/// A host and a port as one address; a bare IPv6 address gets its brackets.
+/// Formats an address as `host:port`, with brackets around an IPv6 host.
 pub fn host_and_port(host: &str, port: u16) -> String {
     match host.contains(':') {
         true => format!("[{host}]:{port}"),
@@ -400,18 +435,18 @@ pub fn host_and_port(host: &str, port: u16) -> String {
     }
 }
 
-/// FNV-1a, 64 bits: fixed for good, unlike the hashers that may improve.
+/// Computes the 64-bit FNV-1a hash. Its output is stable, whereas library hashers may change
+/// between versions.
 fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
     })
 }
 
-/// Threads that serve keys when the file does not say how many: one core is left to everything
-/// else.
-fn arbiters_by_default() -> usize {
+/// Returns the default number of worker threads, which leaves one core for everything else.
+fn default_worker_threads() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
-    (cores - 1).clamp(1, ARBITERS_MAX)
+    (cores - 1).clamp(1, WORKER_THREADS_MAX)
 }
 
 const _: () = assert!(TABLES == 16, "messages say that tables are 0 to 15");

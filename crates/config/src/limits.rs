@@ -1,54 +1,59 @@
-//! What clients may ask for at most.
+//! Limits on the resources that clients can consume.
 
 use std::time::Duration;
 
-/// The greatest of everything that clients can make great.
+/// The size, count and time limits of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes of a key: 64 KiB.
+    /// The maximum length of a key. Default: 64 KiB.
     pub key: usize,
-    /// Bytes of a value, and of any one argument: 64 MiB.
+    /// The maximum length of a value, or of any single argument. Default: 64 MiB.
     pub value: usize,
-    /// Arguments of a command: 1,048,576.
+    /// The maximum number of arguments in a command. Default: 1,048,576.
     pub arguments: usize,
-    /// Bytes of a command that is typed rather than encoded: 64 KiB.
+    /// The maximum length of an inline (plain text, not RESP-encoded) command. Default: 64 KiB.
     pub inline: usize,
-    /// Bytes that a client has sent and that are not served yet, and so of one command: 1 GiB.
+    /// The maximum size of a client's unprocessed input, and therefore of one command. Default: 1
+    /// GiB.
     pub query_buffer: usize,
-    /// Bytes of replies that one command, or what is served with it, may make: 1 GiB.
+    /// The maximum size of the replies to one command, or to the commands served together with it.
+    /// Default: 1 GiB.
     pub output_buffer: usize,
-    /// Commands of one connection that are served together; more wait unread: 4,096.
+    /// The maximum number of commands from one connection that are served together. Further
+    /// commands are not read until then. Default: 4,096.
     pub pipeline: usize,
-    /// Bytes of a command, or of a transaction's commands, that concerns several partitions:
-    /// 128 MiB.
+    /// The maximum size of a command, or of a transaction's commands, that spans several
+    /// partitions. Default: 128 MiB.
     pub transaction: usize,
-    /// Bytes of a node's tables: 0, which is no limit.
+    /// The maximum memory, in bytes, for a node's tables. Default: 0, which means unlimited.
     pub memory: usize,
-    /// Client connections of a node: 10,000.
+    /// The maximum number of client connections per node. Default: 10,000.
     pub connections: usize,
-    /// What a client may raise that to (`CONFIG SET maxclients`): what the machine has room for.
+    /// The highest value that `CONFIG SET maxclients` accepts, which depends on the machine's
+    /// resources.
     pub connections_max: usize,
-    /// Connections over HTTP.
+    /// The maximum number of HTTP connections.
     pub http_connections: usize,
-    /// How long a connection may be quiet: 0 s, which is for ever.
+    /// The idle timeout of a connection. Default: 0, which means no timeout.
     pub idle: Duration,
-    /// Bytes that may wait for another node that does not read, beside one message, before it is
-    /// taken for lost: 1 GiB.
+    /// The maximum number of bytes queued for a peer that is not reading, not counting one message.
+    /// Beyond it, the peer is considered lost. Default: 1 GiB.
     pub peer_queue: usize,
-    /// Bytes that a backup may hold in a node's memory, of what has changed since its moment: 1 GiB.
+    /// The maximum memory that a backup may use on a node for data that has changed since the
+    /// backup's point in time. Default: 1 GiB.
     pub backup: usize,
-    /// How long a client may leave its replies unread: 300 s.
+    /// The maximum time that a client may leave its replies unread. Default: 300 s.
     pub unread: Duration,
-    /// How long a request waits for keys that a transaction holds: 5 s.
+    /// The maximum time that a request waits for keys locked by a transaction. Default: 5 s.
     pub lock_wait: Duration,
-    /// How long a request waits for a partition that has no leader: 5 s; with 0 it is refused at
-    /// once.
+    /// The maximum time that a request waits for a partition to have a leader. With 0, the request
+    /// fails immediately. Default: 5 s.
     pub failover_wait: Duration,
-    /// Bytes of Lua's memory that a script may take: 256 MiB.
+    /// The maximum Lua memory of a script. Default: 256 MiB.
     pub script_memory: usize,
-    /// For how long a script may run before it is stopped without effect: 30 s.
+    /// The maximum run time of a script, after which it is aborted without effect. Default: 30 s.
     pub script_time: Duration,
-    /// How long a client may take for its TLS handshake and its login.
+    /// The time allowed for a client's TLS handshake and login. Default: 30 s.
     pub login: Duration,
 }
 

@@ -1,13 +1,13 @@
-//! Which partitions there are, and which nodes hold each.
+//! The numbering of partitions and their assignment to nodes.
 //!
-//! Every storage class has partitions of its own, each of them one consensus group. They are
-//! numbered class by class: class `c` of a cluster of `n` partitions owns the ids `c * n` to
-//! `(c + 1) * n - 1`, and the `i`-th of each class holds the same slots.
+//! Each storage class has its own partitions, and each partition is one consensus group. Partitions
+//! are numbered class by class: with `n` partitions per class, class `c` owns IDs `c * n` to
+//! `(c + 1) * n - 1`. The `i`-th partition of every class holds the same slots.
 //!
-//! Within a class, runs of neighbouring partitions have the same leader: of 12 partitions on three
-//! nodes the first four are led by node 1. Dealing them in turn would be as even, but what is
-//! evenly spaced over the slots would then meet one node only. The followers are the next nodes in
-//! order of ids, round the ring.
+//! Within a class, consecutive partitions share a preferred leader. With 12 partitions on three
+//! nodes, node 1 leads the first four. Round-robin assignment would be equally balanced, but keys
+//! evenly spaced over the slots could then all land on one node. The followers are the next nodes
+//! in ID order, wrapping around.
 
 use super::Config;
 use super::table::{Class, Durability, Mode, Table};
@@ -16,60 +16,63 @@ use quorate_base::ids::{NodeId, PartitionId, TableIndex};
 /// The storage classes in use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Classes {
-    /// In order of the first table of each.
+    /// The classes, ordered by the first table that uses each.
     list: Vec<Class>,
-    /// For each table, the place of its class in the list.
+    /// For each table, the index of its class in `list`.
     of_table: Vec<usize>,
 }
 
 impl Classes {
-    /// The classes of these tables, which are listed by index.
+    /// Collects the classes of `tables`, which must be in index order.
     pub(super) fn of(tables: &[Table]) -> Classes {
         let mut list: Vec<Class> = Vec::new();
         let of_table = tables.iter().map(|table| {
             list.iter().position(|class| *class == table.class).unwrap_or_else(|| {
-                list.extend(table.class.copies());
-                list.len() - table.class.copies().count()
+                list.extend(table.class.replica_classes());
+                list.len() - table.class.replica_classes().count()
             })
         });
         let of_table = of_table.collect();
         Classes { list, of_table }
     }
 
-    /// How many there are, with those that only have numbers: see [`Config::asked_for`].
+    /// Returns the number of partition ID ranges: one per class, plus one virtual range per
+    /// eventual class. See [`Config::first_virtual_partition`].
     pub(super) fn count(&self) -> usize {
-        self.list.len() + self.first_copies().count()
+        self.list.len() + self.first_replicas().count()
     }
 
-    fn first_copies(&self) -> impl Iterator<Item = usize> {
+    fn first_replicas(&self) -> impl Iterator<Item = usize> {
         let is_first = |class: &Class| class.mode == Mode::Eventual { copy: 0 };
         (0..self.list.len()).filter(move |place| is_first(&self.list[*place]))
     }
 }
 
 impl Config {
-    /// The storage classes in use: table 0's first, then each where the first table has it.
+    /// Returns the storage classes in use, ordered by the first table that uses each.
     pub fn classes(&self) -> &[Class] {
         &self.classes.list
     }
 
-    /// The place in [`Config::classes`] of a table's class.
+    /// Returns the index of a table's class in [`Config::classes`].
     pub fn class_of_table(&self, table: TableIndex) -> usize {
         self.classes.of_table[table.index()]
     }
 
-    /// The partitions that clients ask for an eventual table's keys, by the number of the first; none for a
-    /// strong table. Whoever has a copy serves them: they have numbers of their own, behind those of all
-    /// groups.
-    pub fn asked_for(&self, table: TableIndex) -> Option<u16> {
+    /// Returns the first virtual partition ID of an eventual table, or `None` for a strong table.
+    ///
+    /// Client requests for an eventual table are addressed to virtual partitions, which any replica
+    /// can serve. Their IDs follow those of all real partitions.
+    pub fn first_virtual_partition(&self, table: TableIndex) -> Option<u16> {
         let class = self.class_of_table(table);
-        let before = self.classes.first_copies().position(|first| first == class)? as u16;
+        let before = self.classes.first_replicas().position(|first| first == class)? as u16;
         Some(self.groups() + before * self.partitions)
     }
 
-    /// The copies of each partition that [`Config::asked_for`] has numbers for, in their order.
-    pub fn copies_asked_for(&self) -> Vec<Vec<PartitionId>> {
-        let copies = self.classes.first_copies().flat_map(|class| {
+    /// Returns the real partitions that replicate each virtual partition, in virtual ID order. See
+    /// [`Config::first_virtual_partition`].
+    pub fn virtual_partition_replicas(&self) -> Vec<Vec<PartitionId>> {
+        let copies = self.classes.first_replicas().flat_map(|class| {
             let copies = class..class + usize::from(self.classes.list[class].replicas);
             (0..self.partitions).map(move |partition| {
                 let number = |copy: usize| PartitionId(copy as u16 * self.partitions + partition);
@@ -79,33 +82,34 @@ impl Config {
         copies.collect()
     }
 
-    /// How many partitions the slots are dealt to, in each storage class.
+    /// Returns the number of partitions in each storage class.
     pub fn partitions(&self) -> u16 {
         self.partitions
     }
 
-    /// How many partitions there are in all classes together: each is one consensus group.
+    /// Returns the total number of partitions across all classes. Each is one consensus group.
     pub fn groups(&self) -> u16 {
-        // `CLASSES_MAX` sees to it that this does not overflow.
+        // This cannot overflow: parsing limits the number of partitions by the number of classes.
         self.classes.list.len() as u16 * self.partitions
     }
 
-    /// The class that a partition of all [`Config::groups`] belongs to.
+    /// Returns the class of a partition, whose ID must be below [`Config::groups`].
     pub fn class_of(&self, partition: PartitionId) -> Class {
         self.classes.list[usize::from(partition.0 / self.partitions)]
     }
 
-    /// The nodes that hold a partition, as many as its class has replicas. The one that should
-    /// lead it comes first.
+    /// Returns the nodes that hold a partition, with the preferred leader first. A partition of an
+    /// eventual table is on exactly one node.
     pub fn replicas_of(&self, partition: PartitionId) -> Vec<NodeId> {
         let (nodes, partitions) = (self.nodes.len(), usize::from(self.partitions));
         let (class, place) = (partition.index() / partitions, partition.index() % partitions);
         if let Mode::Eventual { copy } = self.class_of(partition).mode {
-            // Runs of partitions begin at the next node each: with fewer copies than nodes, all have some.
+            // Each range of partitions starts at a different node, so all nodes hold data even if
+            // there are fewer replicas than nodes.
             return vec![self.nodes[(place * nodes / partitions + usize::from(copy)) % nodes].id];
         }
-        // Where partitions do not go round evenly, the first few runs of a class are longer by one,
-        // and the next class begins at the node behind them.
+        // If the partitions do not divide evenly, the first few ranges of a class get one extra
+        // partition, and the next class starts at the following node.
         let (run, longer) = (partitions / nodes, partitions % nodes);
         let start = class * longer;
         let leader = match place.checked_sub(longer * (run + 1)) {
@@ -116,8 +120,10 @@ impl Config {
         (leader..leader + replicas).map(|node| self.nodes[node % nodes].id).collect()
     }
 
-    /// The partition that has the scripts and functions: the first one of the first strong class with a log
-    /// and the most replicas. None of that can be changed over existing data.
+    /// Returns the partition that stores scripts and functions.
+    ///
+    /// It is the first partition of the first class that ranks highest by being strong, then having
+    /// a log, then replica count. None of these can change while data exists.
     pub fn catalog(&self) -> PartitionId {
         let strength = |id: &PartitionId| {
             let class = self.class_of(*id);
@@ -126,8 +132,8 @@ impl Config {
         (0..self.groups()).rev().map(PartitionId).max_by_key(strength).unwrap_or(PartitionId(0))
     }
 
-    /// The other copies of a partition of eventual tables.
-    pub fn copies_of(&self, partition: PartitionId) -> Vec<PartitionId> {
+    /// Returns the other replicas of an eventual table's partition. Empty for a strong partition.
+    pub fn peer_partitions(&self, partition: PartitionId) -> Vec<PartitionId> {
         let class = self.class_of(partition);
         let Mode::Eventual { copy } = class.mode else { return Vec::new() };
         let first = partition.0 - u16::from(copy) * self.partitions;
@@ -135,7 +141,7 @@ impl Config {
         copies.map(|other| PartitionId(first + u16::from(other) * self.partitions)).collect()
     }
 
-    /// The node that should lead a partition: the first of [`Config::replicas_of`].
+    /// Returns a partition's preferred leader, the first node of [`Config::replicas_of`].
     #[cfg(test)]
     pub(crate) fn leader_of(&self, partition: PartitionId) -> NodeId {
         self.replicas_of(partition)[0]

@@ -1,11 +1,11 @@
-//! From the tree of `cluster.yaml` to a [`Config`], with everything checked on the way.
+//! Converts the parsed tree of `cluster.yaml` to a [`Config`], validating every setting.
 
 use super::placement::Classes;
-use super::yaml::{Fault, Field, Section, Tree};
+use super::yaml::{Field, Section, Tree, YamlError};
 use super::{
-    ARBITERS_MAX, COPIES_MAX, Class, Config, Conflict, DATA, Durability, HEARTBEATS_PER_ELECTION,
+    Class, Config, Conflict, DATA, Durability, EVENTUAL_REPLICAS_MAX, HEARTBEATS_PER_ELECTION,
     Limits, Mode, NODES_MAX, Node, PARTITIONS, PARTITIONS_MAX, Replication, Service, Table,
-    tables_of,
+    WORKER_THREADS_MAX, tables_of,
 };
 use log::LevelFilter;
 use quorate_base::ids::{NodeId, TABLES, TableIndex};
@@ -22,14 +22,14 @@ const LEVELS: [(&str, LevelFilter); 6] = [
     ("trace", LevelFilter::Trace),
 ];
 
-/// The longest that a connection may be left alone: 24 days, in seconds.
-const INT_SECONDS: u64 = 24 * 86_400;
+/// The upper bound for the `idle` and `unread` timeouts: 24 days, in seconds.
+const TIMEOUT_SECONDS_MAX: u64 = 24 * 86_400;
 
-/// Letters of a name: of a cluster, of a table.
+/// The maximum length of a cluster or table name.
 const NAME_MAX: usize = 64;
 
-/// Reads the whole file.
-pub(super) fn config(text: &str) -> Result<Config, Fault> {
+/// Parses and validates the whole file.
+pub(super) fn config(text: &str) -> Result<Config, YamlError> {
     let tree = Tree::parse(text)?;
     let root = Section::root(
         &tree,
@@ -55,9 +55,9 @@ pub(super) fn config(text: &str) -> Result<Config, Fault> {
             "insecure",
         ],
     )?;
-    let cluster = root.need("cluster", "give the cluster a name")?;
+    let cluster = root.require("cluster", "give the cluster a name")?;
     let cluster = name(&cluster)?;
-    let nodes = nodes(&root.need("nodes", "list at least one node")?)?;
+    let nodes = nodes(&root.require("nodes", "list at least one node")?)?;
     let data = match root.get("data") {
         Some(field) => data(&field)?,
         None => PathBuf::from(DATA),
@@ -66,14 +66,14 @@ pub(super) fn config(text: &str) -> Result<Config, Fault> {
         Some(field) => field.number(1..=PARTITIONS_MAX)?,
         None => PARTITIONS,
     };
-    let mut defaults = Class::by_default(nodes.len());
+    let mut defaults = Class::default_for(nodes.len());
     if let Some(field) = root.get("defaults") {
         let section = field.section(&["mode", "replicas", "durability"])?;
         defaults = class(&section, defaults, nodes.len())?;
     }
     let tables = tables(root.get("tables"), defaults, nodes.len())?;
     let http_table = match root.get("http_table") {
-        Some(field) => chosen(&field, &tables)?,
+        Some(field) => table_reference(&field, &tables)?,
         None => TableIndex::default(),
     };
     let replication = match root.get("replication") {
@@ -85,14 +85,14 @@ pub(super) fn config(text: &str) -> Result<Config, Fault> {
         None => Limits::default(),
     };
     let arbiters = match root.get("arbiters") {
-        Some(field) => field.number(1..=ARBITERS_MAX)?,
-        None => super::arbiters_by_default(),
+        Some(field) => field.number(1..=WORKER_THREADS_MAX)?,
+        None => super::default_worker_threads(),
     };
     let bind = match root.get("bind") {
         Some(field) => {
             let bind = field.text()?;
             if bind.parse::<IpAddr>().is_err() {
-                return Err(field.fault(format!(
+                return Err(field.error(format!(
                     "{bind:?} is no address; write one of this machine's, or 0.0.0.0 for all"
                 )));
             }
@@ -111,7 +111,7 @@ pub(super) fn config(text: &str) -> Result<Config, Fault> {
     let classes = Classes::of(&tables);
     let most = u16::MAX / classes.count() as u16;
     if let Some(field) = root.get("partitions").filter(|_| partitions > most) {
-        return Err(field.fault(format!(
+        return Err(field.error(format!(
             "the tables are kept in {} ways, where an eventual one counts one more than its copies: there may be {most} \
              partitions at most",
             classes.count()
@@ -136,13 +136,13 @@ pub(super) fn config(text: &str) -> Result<Config, Fault> {
     })
 }
 
-fn nodes(list: &Field<'_>) -> Result<Vec<Node>, Fault> {
+fn nodes(list: &Field<'_>) -> Result<Vec<Node>, YamlError> {
     let entries = list.list()?;
     if entries.is_empty() {
-        return Err(list.fault("is empty; list at least one node"));
+        return Err(list.error("is empty; list at least one node"));
     }
     if entries.len() > NODES_MAX {
-        return Err(list.fault(format!(
+        return Err(list.error(format!(
             "{} nodes are too many; there may be 1 to {NODES_MAX}",
             entries.len()
         )));
@@ -157,14 +157,14 @@ fn nodes(list: &Field<'_>) -> Result<Vec<Node>, Fault> {
     Ok(nodes)
 }
 
-/// Reads one node; `earlier` are those listed before it.
-fn node(section: &Section<'_>, earlier: &[Node]) -> Result<Node, Fault> {
-    let field = section.need("id", "give the node a number of its own, from 1")?;
+/// Reads one node. `earlier` holds the nodes listed before it, to detect duplicate IDs and ports.
+fn node(section: &Section<'_>, earlier: &[Node]) -> Result<Node, YamlError> {
+    let field = section.require("id", "give the node a number of its own, from 1")?;
     let id = NodeId(field.number(1..=u16::MAX)?);
     if earlier.iter().any(|node| node.id == id) {
-        return Err(field.fault(format!("id {id} is already used; give each node its own")));
+        return Err(field.error(format!("id {id} is already used; give each node its own")));
     }
-    let host = host(&section.need("host", "write the name or address others reach it at")?)?;
+    let host = host(&section.require("host", "write the name or address others reach it at")?)?;
     let mut ports = Vec::new();
     let mut port = |field: Field<'_>| {
         let port = field.number(1..=u16::MAX)?;
@@ -174,12 +174,12 @@ fn node(section: &Section<'_>, earlier: &[Node]) -> Result<Node, Fault> {
         };
         let mut used = here.flat_map(|node| all(node).map(|port| (node.id, port)));
         if let Some((user, _)) = used.find(|(_, used)| *used == port) {
-            return Err(field.fault(format!(
+            return Err(field.error(format!(
                 "port {port} is already used by node {user}; give each node ports of its own"
             )));
         }
         if ports.contains(&port) {
-            return Err(field.fault(format!(
+            return Err(field.error(format!(
                 "port {port} is already used by node {id}; give each service a port of its own"
             )));
         }
@@ -187,19 +187,19 @@ fn node(section: &Section<'_>, earlier: &[Node]) -> Result<Node, Fault> {
         Ok(port)
     };
     let mut needed =
-        |service: Service| port(section.need(service.name(), "write the port it listens on")?);
+        |service: Service| port(section.require(service.name(), "write the port it listens on")?);
     let (client, peer, http) =
         (needed(Service::Client)?, needed(Service::Peer)?, needed(Service::Http)?);
     let tls_client = section.get("tls_client").map(port).transpose()?;
     Ok(Node { id, host, client, tls_client, peer, http })
 }
 
-/// A host name or an address at which others can reach a node.
-fn host(field: &Field<'_>) -> Result<String, Fault> {
+/// Reads a host name or IP address that other machines can connect to.
+fn host(field: &Field<'_>) -> Result<String, YamlError> {
     let host = field.text()?;
     if let Ok(address) = host.parse::<IpAddr>() {
         if address.is_unspecified() || address.is_multicast() {
-            return Err(field.fault(format!(
+            return Err(field.error(format!(
                 "{host} cannot be connected to; write the name or address others reach the node \
                  at (and `bind: {host}` to listen on all addresses)"
             )));
@@ -210,28 +210,29 @@ fn host(field: &Field<'_>) -> Result<String, Fault> {
         let letters = label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_');
         (1..=63).contains(&label.len()) && letters && !label.starts_with('-')
     };
-    // What looks like an address and is none (127.0.0.256) is no name either.
+    // Do not accept a malformed IP address, such as 127.0.0.256, as a host name.
     let numeric = host.bytes().all(|b| b.is_ascii_digit() || b == b'.');
     if host.len() > 253 || numeric || !host.split('.').all(label) {
-        return Err(field.fault(format!("{host:?} is neither a host name nor an address")));
+        return Err(field.error(format!("{host:?} is neither a host name nor an address")));
     }
     Ok(host.to_ascii_lowercase())
 }
 
-/// Where nodes keep their data.
-fn data(field: &Field<'_>) -> Result<PathBuf, Fault> {
+/// Reads the path of the data directory.
+fn data(field: &Field<'_>) -> Result<PathBuf, YamlError> {
     let path = field.text()?;
     if path.is_empty() || path.contains('\0') {
-        return Err(field.fault(format!("{path:?} is no path; name a folder, such as {DATA}")));
+        return Err(field.error(format!("{path:?} is no path; name a folder, such as {DATA}")));
     }
-    // A shell would have made it the user's home; here it would be a folder of that name.
+    // A shell would expand `~` to the home directory, but here it would create a directory named
+    // `~`.
     if path.starts_with('~') {
-        return Err(field.fault(format!("{path:?} is taken as it is; write the whole path")));
+        return Err(field.error(format!("{path:?} is taken as it is; write the whole path")));
     }
     Ok(PathBuf::from(path))
 }
 
-fn tables(list: Option<Field<'_>>, defaults: Class, nodes: usize) -> Result<Vec<Table>, Fault> {
+fn tables(list: Option<Field<'_>>, defaults: Class, nodes: usize) -> Result<Vec<Table>, YamlError> {
     let mut tables = tables_of(defaults);
     let mut listed: Vec<TableIndex> = Vec::new();
     for entry in list.map_or(Ok(Vec::new()), |list| list.list())? {
@@ -245,11 +246,11 @@ fn tables(list: Option<Field<'_>>, defaults: Class, nodes: usize) -> Result<Vec<
             "read",
             "write",
         ])?;
-        let field = section.need("index", "say which of the tables 0 to 15 it is")?;
+        let field = section.require("index", "say which of the tables 0 to 15 it is")?;
         let number = field.number(0..=TABLES as u8 - 1)?;
-        let index = TableIndex::new(number).ok_or_else(|| field.fault("there is no such table"))?;
+        let index = TableIndex::new(number).ok_or_else(|| field.error("there is no such table"))?;
         if listed.contains(&index) {
-            return Err(field.fault(format!("table {index} is already listed; list each once")));
+            return Err(field.error(format!("table {index} is already listed; list each once")));
         }
         listed.push(index);
         let name = match section.get("name") {
@@ -257,7 +258,7 @@ fn tables(list: Option<Field<'_>>, defaults: Class, nodes: usize) -> Result<Vec<
                 let name = name(&field)?;
                 let same = |table: &&Table| table.name.as_ref() == Some(&name);
                 if let Some(Table { index, .. }) = tables.iter().find(same) {
-                    return Err(field.fault(format!(
+                    return Err(field.error(format!(
                         "the name \"{name}\" is already used by table {index}; give each its own"
                     )));
                 }
@@ -269,14 +270,14 @@ fn tables(list: Option<Field<'_>>, defaults: Class, nodes: usize) -> Result<Vec<
         let conflict = match section.get("conflict") {
             None => Conflict::Siblings,
             Some(field) if !class.is_eventual() => {
-                return Err(field.fault("only eventual tables have it; set mode: eventual"));
+                return Err(field.error("only eventual tables have it; set mode: eventual"));
             }
             Some(field) => field.word(&Conflict::ALL.map(|rule| (rule.name(), rule)))?,
         };
         let copies = |name| match section.get(name) {
             None => Ok(1),
             Some(field) if !class.is_eventual() => {
-                Err(field.fault("only eventual tables have it; set mode: eventual"))
+                Err(field.error("only eventual tables have it; set mode: eventual"))
             }
             Some(field) => field.number(1..=class.replicas),
         };
@@ -286,22 +287,22 @@ fn tables(list: Option<Field<'_>>, defaults: Class, nodes: usize) -> Result<Vec<
     Ok(tables)
 }
 
-/// A table by its name or its number.
-fn chosen(field: &Field<'_>, tables: &[Table]) -> Result<TableIndex, Fault> {
+/// Reads a reference to a table, given by name or by index.
+fn table_reference(field: &Field<'_>, tables: &[Table]) -> Result<TableIndex, YamlError> {
     let Ok(name) = field.text() else {
         let number = field.number(0..=TABLES as u8 - 1)?;
-        return TableIndex::new(number).ok_or_else(|| field.fault("there is no such table"));
+        return TableIndex::new(number).ok_or_else(|| field.error("there is no such table"));
     };
     let named = tables.iter().find(|table| table.name.as_deref() == Some(name));
     named.map(|table| table.index).ok_or_else(|| {
-        field.fault(format!(
+        field.error(format!(
             "no table has the name {name:?}; write one that `tables` gives, or a number from 0 to 15"
         ))
     })
 }
 
-/// What a table is made of, in the words of the file. Some are known but not built yet.
-fn class(section: &Section<'_>, defaults: Class, nodes: usize) -> Result<Class, Fault> {
+/// Reads a storage class. Omitted fields take their values from `defaults`.
+fn class(section: &Section<'_>, defaults: Class, nodes: usize) -> Result<Class, YamlError> {
     let mut class = defaults;
     if let Some(field) = section.get("mode") {
         class.mode = field
@@ -311,10 +312,10 @@ fn class(section: &Section<'_>, defaults: Class, nodes: usize) -> Result<Class, 
     if let Some(field) = &replicas {
         let number = field.number(i128::MIN..=i128::MAX)?;
         class.replicas = match class.is_eventual() {
-            // Their number decides nothing, so an even one is as good.
-            true => field.number(1..=COPIES_MAX.min(nodes as u8))?,
+            // Eventual tables need no majority, so an even replica count is allowed.
+            true => field.number(1..=EVENTUAL_REPLICAS_MAX.min(nodes as u8))?,
             false => {
-                Class::check_replicas(number, nodes).map_err(|problem| field.fault(problem))?
+                Class::check_replicas(number, nodes).map_err(|problem| field.error(problem))?
             }
         };
     }
@@ -322,13 +323,13 @@ fn class(section: &Section<'_>, defaults: Class, nodes: usize) -> Result<Class, 
         class.durability = field.word(&Durability::ALL.map(|word| (word.name(), word)))?;
     }
     match (class.check(), durability.or(replicas)) {
-        (Err(problem), Some(field)) => Err(field.fault(problem)),
-        // Without a field of its own it is as the defaults are, which were checked.
+        (Err(problem), Some(field)) => Err(field.error(problem)),
+        // If neither field is set, both come from the defaults, which were already validated.
         _ => Ok(class),
     }
 }
 
-fn replication(field: Field<'_>) -> Result<Replication, Fault> {
+fn replication(field: Field<'_>) -> Result<Replication, YamlError> {
     const MS: fn(u64) -> Duration = Duration::from_millis;
     let section =
         field.section(&["election_timeout", "heartbeat", "segment", "snapshot_after", "retain"])?;
@@ -354,12 +355,12 @@ fn replication(field: Field<'_>) -> Result<Replication, Fault> {
         replication.snapshot_after = field.bytes(1 << 20..=1 << 40)?;
     }
 
-    // What must fit together is told of a field that was written, not of a default.
+    // Report a conflict between settings on a field that is in the file, not on a default.
     let shortest = replication.heartbeat * HEARTBEATS_PER_ELECTION;
     if let Some(field) = election_timeout.or(heartbeat)
         && replication.election_timeout < shortest
     {
-        return Err(field.fault(format!(
+        return Err(field.error(format!(
             "an election timeout of {} ms is too short for heartbeats every {} ms; make it {} ms \
              or more",
             replication.election_timeout.as_millis(),
@@ -367,13 +368,13 @@ fn replication(field: Field<'_>) -> Result<Replication, Fault> {
             shortest.as_millis()
         )));
     }
-    // The log is collected by whole segments. With less between them nothing could be collected
-    // once a snapshot is made, and the next one would be due at once.
+    // The log is compacted in whole segments. With less than one segment between `retain` and
+    // `snapshot_after`, a snapshot could free nothing, and the next one would be due immediately.
     let least = replication.retain + replication.segment;
     if let Some(field) = snapshot_after.or(retain).or(segment)
         && replication.snapshot_after < least
     {
-        return Err(field.fault(format!(
+        return Err(field.error(format!(
             "snapshots after {} bytes of log cannot be, with {} retained and segments of {}; make \
              snapshot_after {least} bytes or more",
             replication.snapshot_after, replication.retain, replication.segment
@@ -382,7 +383,7 @@ fn replication(field: Field<'_>) -> Result<Replication, Fault> {
     Ok(replication)
 }
 
-fn limits(field: Field<'_>) -> Result<Limits, Fault> {
+fn limits(field: Field<'_>) -> Result<Limits, YamlError> {
     let section = field.section(&[
         "key",
         "value",
@@ -405,7 +406,7 @@ fn limits(field: Field<'_>) -> Result<Limits, Fault> {
         "login",
     ])?;
     let mut limits = Limits::default();
-    // The protocol's own bounds: a length on the wire has 32 bits at most.
+    // These bounds come from the protocol, in which a length has at most 32 bits.
     if let Some(field) = section.get("key") {
         limits.key = field.bytes(1..=512 << 20)?;
     }
@@ -434,23 +435,24 @@ fn limits(field: Field<'_>) -> Result<Limits, Fault> {
         limits.memory = field.bytes(0..=1 << 50)?;
     }
     if let Some(field) = section.get("idle") {
-        limits.idle = field.duration(Duration::ZERO..=Duration::from_secs(INT_SECONDS))?;
+        limits.idle = field.duration(Duration::ZERO..=Duration::from_secs(TIMEOUT_SECONDS_MAX))?;
     }
     if let Some(field) = section.get("unread") {
         limits.unread =
-            field.duration(Duration::from_millis(1)..=Duration::from_secs(INT_SECONDS))?;
+            field.duration(Duration::from_millis(1)..=Duration::from_secs(TIMEOUT_SECONDS_MAX))?;
     }
     if let Some(field) = section.get("connections") {
         limits.connections = field.number(1..=1_000_000)?;
     }
-    // What several clients send at a time must fit, and what followers are sent ahead of their answers
-    // by far: a node that reads is not to be taken for a hung one.
+    // The queue must hold concurrent requests from several clients, and far more than the
+    // unacknowledged entries in flight to followers. Otherwise a healthy peer could be mistaken for
+    // a hung one.
     let least = (4 * limits.value).max(2 * limits.transaction);
     match section.get("peer_queue") {
         Some(field) => {
             limits.peer_queue = field.bytes(16 << 20..=1 << 40)?;
             if limits.peer_queue < least {
-                return Err(field.fault(format!(
+                return Err(field.error(format!(
                     "{} bytes are too few with limits.value at {} and limits.transaction at {}; \
                      make it {least} bytes or more, four values and two transactions",
                     limits.peer_queue, limits.value, limits.transaction
@@ -460,7 +462,7 @@ fn limits(field: Field<'_>) -> Result<Limits, Fault> {
         None => limits.peer_queue = limits.peer_queue.max(least),
     }
     if let Some(field) = section.get("backup") {
-        // The pieces of all partitions must fit by far.
+        // The minimum leaves ample space for the backup chunks of all partitions.
         limits.backup = field.bytes(16 << 20..=1 << 40)?;
     }
     if let Some(field) = section.get("script_memory") {
@@ -482,13 +484,13 @@ fn limits(field: Field<'_>) -> Result<Limits, Fault> {
     Ok(limits)
 }
 
-/// A name of letters, digits, `-`, `_` and `.` that begins with a letter.
-fn name(field: &Field<'_>) -> Result<String, Fault> {
+/// Reads a name that starts with a letter and contains only letters, digits, `-`, `_` and `.`.
+fn name(field: &Field<'_>) -> Result<String, YamlError> {
     let name = field.text()?;
     let rest = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     let good = name.starts_with(|c: char| c.is_ascii_alphabetic()) && name.bytes().all(rest);
     if !good || name.len() > NAME_MAX {
-        return Err(field.fault(format!(
+        return Err(field.error(format!(
             "{name:?} is no name; begin with a letter and go on with letters, digits, -, _ or ., \
              {NAME_MAX} at most"
         )));

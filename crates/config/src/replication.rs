@@ -1,27 +1,29 @@
-//! When replicas elect, and how much log they keep.
+//! Settings for elections and log retention.
 
 use std::time::Duration;
 
-/// How many heartbeats an election timeout spans at least: a few may be late or lost and no replica
-/// calls an election.
+/// The minimum number of heartbeat intervals per election timeout, so that a few late or lost
+/// heartbeats do not trigger an election.
 pub(crate) const HEARTBEATS_PER_ELECTION: u32 = 4;
 
-/// When replicas elect, and how much log they keep.
+/// The election timing and log retention settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replication {
-    /// How long a follower hears nothing from its leader before it stands for election: 600 ms.
+    /// The time without contact from the leader after which a follower starts an election. Default:
+    /// 600 ms.
     ///
-    /// The leader's lease is counted by it too, so the nodes of a cluster must agree on it.
+    /// The leader's lease is derived from it, so it must be the same on all nodes.
     pub election_timeout: Duration,
-    /// How often a leader without anything to say makes itself heard: 100 ms.
+    /// The interval between heartbeats from an idle leader. Default: 100 ms.
     pub heartbeat: Duration,
-    /// Bytes of one file of the log, which is allocated in steps: 64 MiB.
+    /// The size in bytes of one log segment file, which is allocated incrementally. Default: 64
+    /// MiB.
     pub segment: u64,
-    /// Bytes that a node's log grows by until snapshots are made and the log behind them is
-    /// collected: 256 MiB. A log may always grow as long as its snapshots are.
+    /// The number of bytes by which a node's log grows before snapshots are taken and the log is
+    /// compacted. The log may always grow to the size of its snapshots. Default: 256 MiB.
     pub snapshot_after: u64,
-    /// Bytes of log that stay in memory though every replica has them (followers keep four times
-    /// that), so that one which was away for a moment catches up from memory: 16 MiB.
+    /// The number of log bytes kept in memory after every replica has them, so that a briefly
+    /// absent replica can catch up from memory. Followers keep four times as much. Default: 16 MiB.
     pub retain: u64,
 }
 

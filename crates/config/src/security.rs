@@ -1,7 +1,7 @@
-//! Who may come in: users, certificates and secrets.
+//! Security settings: users, certificates and secrets.
 //!
-//! A [`Config`] only says where secrets are. They are read by the node that needs them, so a tool can use
-//! the same file on a machine that has none of them.
+//! A [`Config`] stores only the locations of secrets. A node reads a secret when it needs it, so
+//! tools can use the same file on a machine that has none of the secrets.
 
 mod read;
 
@@ -17,36 +17,36 @@ use std::net::ToSocketAddrs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// A shorter secret or token could be guessed.
+/// The minimum length of a cluster secret or token. A shorter one could be guessed.
 const KEY_BYTES_MIN: usize = 16;
 
-/// What a configuration says about it.
+/// The security settings of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Security {
-    /// Each with the passwords that are still to be read.
+    /// The declared users, each with the passwords that have yet to be read from their sources.
     users: Vec<(User, Vec<Secret>)>,
-    /// A file of users in Redis's form, in their place.
+    /// A Redis ACL file, as an alternative to declaring users inline.
     pub acl_file: Option<PathBuf>,
-    /// Certificates.
+    /// The TLS settings.
     pub tls: Option<Tls>,
-    /// What nodes prove to each other.
+    /// The shared secret with which nodes authenticate each other.
     pub secret: Option<Secret>,
-    /// The bearer token of HTTP.
+    /// The bearer token for HTTP requests.
     pub http_token: Option<Secret>,
-    /// A node may listen beyond loopback with ports that are open.
+    /// Whether a node may expose unauthenticated ports beyond loopback.
     pub insecure: bool,
-    /// The fields that have a secret in the clear.
-    in_clear: Vec<String>,
+    /// The paths of the fields that contain a plaintext secret.
+    plaintext_fields: Vec<String>,
 }
 
-/// Where a secret is.
+/// The source of a secret.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Secret {
-    /// In the configuration itself.
+    /// Plaintext in the configuration file.
     Plain(String),
-    /// In a file, up to the end of its last line.
+    /// The contents of a file, without trailing line breaks.
     File(PathBuf),
-    /// In a variable of the environment.
+    /// An environment variable.
     Env(String),
 }
 
@@ -61,10 +61,10 @@ impl fmt::Debug for Secret {
 }
 
 impl Secret {
-    /// Reads it as a password.
+    /// Reads the secret for use as a password.
     ///
     /// # Errors
-    /// When it is not there, or empty.
+    /// Fails if the secret is missing or empty.
     pub fn read(&self) -> Result<Vec<u8>> {
         let mut bytes = match self {
             Secret::Plain(text) => text.clone().into_bytes(),
@@ -78,10 +78,11 @@ impl Secret {
         }
     }
 
-    /// Reads it as the value of `field`, which no person has to remember.
+    /// Reads the secret for use as a machine-generated key. `field` names the setting in error
+    /// messages.
     ///
     /// # Errors
-    /// When it is not there, or short.
+    /// Fails if the secret is missing or shorter than 16 bytes.
     pub fn read_key(&self, field: &str) -> Result<Vec<u8>> {
         Some(self.read()?).filter(|key| key.len() >= KEY_BYTES_MIN).ok_or_else(|| {
             Error::Config(format!(
@@ -91,43 +92,43 @@ impl Secret {
     }
 }
 
-/// Certificates, and the ports that use them.
+/// The TLS certificates, and the ports that use them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tls {
-    /// The authorities of nodes and clients.
+    /// The file of CA certificates that verify nodes and clients.
     pub ca: PathBuf,
-    /// A node's certificate and key, with `{id}` for its number.
+    /// The paths of a node's certificate and private key, where `{id}` stands for the node's ID.
     identity: [String; 2],
-    /// What `client` speaks, on nodes without a `tls_client` port.
+    /// The TLS mode of the `client` port, on nodes that have no `tls_client` port.
     clients: Encryption,
-    /// Whether Redis clients have to show a certificate.
+    /// Whether Redis clients must present a certificate.
     pub client_certificates: bool,
-    /// Whether nodes speak it to each other.
+    /// Whether connections between nodes use TLS.
     pub peers: bool,
-    /// Whether HTTP does.
+    /// Whether the HTTP port uses TLS.
     pub http: bool,
 }
 
 impl Tls {
-    /// The files of a node's certificate and key.
+    /// Returns the paths of a node's certificate and private key.
     pub fn identity(&self, node: NodeId) -> [PathBuf; 2] {
         self.identity.each_ref().map(|path| path.replace("{id}", &node.to_string()).into())
     }
 }
 
-/// Whether a port speaks TLS.
+/// The TLS mode of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encryption {
-    /// No.
+    /// Plaintext only.
     Off,
-    /// To the clients that begin with it.
+    /// TLS for clients that start with a TLS handshake, and plaintext for the rest.
     Optional,
-    /// To all.
+    /// TLS only.
     Required,
 }
 
 impl Security {
-    /// Whether anything is protected.
+    /// Returns whether any authentication or encryption is configured.
     pub fn is_on(&self) -> bool {
         self.has_users() || self.tls.is_some() || self.secret.is_some() || self.http_token.is_some()
     }
@@ -136,7 +137,7 @@ impl Security {
         !self.users.is_empty() || self.acl_file.is_some()
     }
 
-    /// What a node's `client` port speaks.
+    /// Returns the TLS mode of a node's `client` port.
     pub fn encryption(&self, node: &Node) -> Encryption {
         self.tls
             .as_ref()
@@ -144,10 +145,11 @@ impl Security {
             .map_or(Encryption::Off, |tls| tls.clients)
     }
 
-    /// Reads the users that are declared. If there are any, `default` is off unless it is among them.
+    /// Loads the declared users and their passwords. If any users are configured, `default` is
+    /// disabled unless it is declared too.
     ///
     /// # Errors
-    /// When a file or a variable is missing, or the ACL file has a mistake.
+    /// Fails if a file or environment variable is missing, or if the ACL file is invalid.
     pub fn users(&self) -> Result<UserMap> {
         let mut users = self.acl_file.as_deref().map_or(Ok(UserMap::new()), read_acl_file)?;
         for (user, passwords) in &self.users {
@@ -176,10 +178,10 @@ impl Security {
         }
     }
 
-    /// What an operator is told at every start.
+    /// Returns the security warnings to log at every startup.
     pub fn warnings(&self) -> Vec<String> {
         let insecure = "`insecure: true`: any host that reaches an open port can read, write and stop this node";
-        let in_clear = self.in_clear.iter().map(|field| {
+        let in_clear = self.plaintext_fields.iter().map(|field| {
             format!(
                 "{field} has a secret in the clear; give it as {{ file: PATH }} or {{ env: NAME }}"
             )
@@ -207,40 +209,40 @@ fn read_acl_file(file: &Path) -> Result<UserMap> {
 }
 
 impl Config {
-    /// Whether a node listens beyond loopback, and is not told that open ports are meant.
+    /// Returns whether a node listens beyond loopback without `insecure: true`.
     fn is_exposed(&self, node: &Node) -> bool {
-        // A name without an address is complained about when it is listened on.
+        // Ignore a name that does not resolve. Binding the listener reports that error.
         let addresses = (self.bind.as_ref().unwrap_or(&node.host).as_str(), 0).to_socket_addrs();
         !self.security.insecure
             && addresses.into_iter().flatten().any(|at| !at.ip().to_canonical().is_loopback())
     }
 
-    /// Refuses a node that would listen beyond loopback with a port that lets any host in.
+    /// Rejects a node that would expose an unauthenticated port beyond loopback.
     ///
     /// # Errors
-    /// The lines to add.
+    /// The error lists the settings to add.
     pub fn check_protection(&self, node: &Node, users: &UserMap) -> Result<()> {
         let (security, tls) = (&self.security, self.security.tls.as_ref());
         let is_open =
             |user: &&Arc<User>| user.accepts(None) && user.rights().allow_administration();
         let needs_certificates = security.encryption(node) == Encryption::Required
             && tls.is_some_and(|tls| tls.client_certificates);
-        let mut lacking = String::new();
+        let mut missing = String::new();
         if !needs_certificates && !users.contains_key(DEFAULT) {
-            lacking +=
+            missing +=
                 "\n  requirepass: { file: password.txt }   so that clients log in (or `users`)";
         } else if !needs_certificates && let Some(user) = users.values().find(is_open) {
             let name = user.name().escape_ascii();
-            lacking += &format!("\n  a password, or the rule -@admin, for the user {name}");
+            missing += &format!("\n  a password, or the rule -@admin, for the user {name}");
         }
         if self.nodes.len() > 1 && security.secret.is_none() && !tls.is_some_and(|tls| tls.peers) {
-            lacking += "\n  secret: { file: secret.txt }          so that nodes know each other (or `tls`)";
+            missing += "\n  secret: { file: secret.txt }          so that nodes know each other (or `tls`)";
         }
-        if lacking.is_empty() || !self.is_exposed(node) {
+        if missing.is_empty() || !self.is_exposed(node) {
             return Ok(());
         }
         Err(Error::Config(format!(
-            "node {} would listen on {} and let any host in. Add to {}:{lacking}\n\
+            "node {} would listen on {} and let any host in. Add to {}:{missing}\n\
              or, if the network itself keeps strangers out:\n  insecure: true",
             node.id,
             self.bind.as_ref().unwrap_or(&node.host),

@@ -1,67 +1,68 @@
-//! Tables, and what is promised for the keys in them.
+//! Tables and their consistency and durability guarantees.
 
 use quorate_base::ids::TableIndex;
 use std::fmt;
 
-/// How many nodes may hold each key: odd, since an even number outlives no more failures than the
-/// odd one below it.
+/// The valid replica counts of a strong table. They are odd, because an even count tolerates no
+/// more failures than the odd count below it.
 pub(crate) const REPLICAS: [u8; 4] = [1, 3, 5, 7];
 
-/// How many copies an eventual table may have.
-pub(crate) const COPIES_MAX: u8 = 7;
+/// The maximum number of replicas of an eventual table.
+pub(crate) const EVENTUAL_REPLICAS_MAX: u8 = 7;
 
-/// One table.
+/// The settings of one table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
-    /// What `SELECT` chooses it by.
+    /// The table's number, as used in `SELECT`.
     pub index: TableIndex,
-    /// Its name, if it was given one.
+    /// The table's optional name.
     pub name: Option<String>,
-    /// How its keys are kept.
+    /// The table's storage class.
     pub class: Class,
-    /// Which of several values a reader is given, where it is eventual.
+    /// The rule for resolving concurrent writes. Only for eventual tables.
     pub conflict: Conflict,
-    /// How many copies are looked at before a read, where it is eventual.
+    /// The number of replicas consulted for a read. Only for eventual tables.
     pub read: u8,
-    /// How many copies have a write before its client is answered, where it is eventual: as durably as its
-    /// class says.
+    /// The number of replicas that must store a write, with the class's durability, before it is
+    /// acknowledged. Only for eventual tables.
     pub write: u8,
 }
 
-/// A storage class. Tables of one class share partitions.
+/// A storage class. Tables of the same class share partitions.
 ///
-/// Ordered by strength. Replicas come before durability: a transaction's decision lies with the
-/// strongest class it touches and is synced if any of its classes is, so what remains to choose by
-/// is how many nodes have it.
+/// Classes are ordered by strength, with replica count ranking above durability. A transaction
+/// stores its decision in the strongest class that it touches, and syncs the decision if any of its
+/// classes is synced. The only remaining difference is therefore the number of replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Class {
-    /// Which guarantee its commands have.
+    /// The consistency mode.
     pub mode: Mode,
-    /// How many nodes hold each key: one of [`REPLICAS`].
+    /// The number of nodes that hold each key. For a strong table, this is one of [`REPLICAS`].
     pub replicas: u8,
-    /// What an acknowledged write has survived.
+    /// The failures that an acknowledged write survives.
     pub durability: Durability,
 }
 
-/// Which of several values that were written at the same time `GET` answers, of an eventual table.
+/// The rule that decides which of several concurrently written values `GET` returns from an
+/// eventual table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Conflict {
-    /// None: `V.GET` shows all of them.
+    /// No value wins. `V.GET` returns all siblings.
     Siblings,
-    /// The greatest, byte by byte.
+    /// The greatest value in byte order wins.
     Order,
-    /// The last that was written.
+    /// The last write wins.
     LastWrite,
-    /// All of them together: counters, sets and hashes are merged.
+    /// Counters, sets and hashes are merged as CRDTs.
     Merge,
 }
 
 impl Conflict {
-    /// All of them.
+    /// All conflict rules.
     pub const ALL: [Conflict; 4] =
         [Conflict::Siblings, Conflict::Order, Conflict::LastWrite, Conflict::Merge];
 
-    /// Its name in `cluster.yaml`.
+    /// Returns the rule's name in `cluster.yaml`.
     pub fn name(self) -> &'static str {
         match self {
             Conflict::Siblings => "siblings",
@@ -72,33 +73,33 @@ impl Conflict {
     }
 }
 
-/// A table's guarantee.
+/// A table's consistency mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mode {
     /// Strict serialisability.
     Strong,
-    /// Every replica takes writes, and hears of the others' later. Each copy of the table has partitions of
-    /// its own, on one node: this is the copy of that number.
+    /// Eventual consistency: every replica accepts writes and propagates them asynchronously. Each
+    /// replica has its own single-node partitions, and so its own class.
     Eventual {
-        /// Which of the copies, from 0 on.
+        /// The 0-based index of the replica.
         copy: u8,
     },
 }
 
-/// What an acknowledged write has survived; the strongest is the greatest.
+/// The failures that an acknowledged write survives, ordered from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Durability {
-    /// Nothing: it is in the memory of one node.
+    /// Survives no failure. The write is in the memory of one node.
     None,
-    /// Processes, but not the power of a majority: it is in the memory of a majority, and on their
-    /// disks at most a second later.
+    /// Survives process crashes, but not a power loss on a majority. The write is in the memory of
+    /// a majority, and reaches their disks within a second.
     Interval,
-    /// Power: it is on the disks of a majority.
+    /// Survives power loss. The write is on the disks of a majority.
     Sync,
 }
 
 impl Mode {
-    /// Its name in `cluster.yaml`.
+    /// Returns the mode's name in `cluster.yaml`.
     pub fn name(self) -> &'static str {
         match self {
             Mode::Strong => "strong",
@@ -108,10 +109,10 @@ impl Mode {
 }
 
 impl Durability {
-    /// All of them, the weakest first.
+    /// All durability levels, weakest first.
     pub const ALL: [Durability; 3] = [Durability::None, Durability::Interval, Durability::Sync];
 
-    /// Its name in `cluster.yaml`.
+    /// Returns the level's name in `cluster.yaml`.
     pub fn name(self) -> &'static str {
         match self {
             Durability::None => "none",
@@ -120,20 +121,21 @@ impl Durability {
         }
     }
 
-    /// The one of this name, if there is one.
+    /// Returns the level with this name, if any.
     pub fn named(name: &str) -> Option<Durability> {
         Durability::ALL.into_iter().find(|durability| durability.name() == name)
     }
 }
 
 impl Class {
-    /// What a table of a cluster of so many nodes is by default: as safe as can be.
-    pub(super) fn by_default(nodes: usize) -> Class {
+    /// Returns the default class for a cluster of `nodes` nodes: strong and synced, with three
+    /// replicas if there are enough nodes and one otherwise.
+    pub(super) fn default_for(nodes: usize) -> Class {
         let replicas = if nodes < 3 { 1 } else { 3 };
         Class { mode: Mode::Strong, replicas, durability: Durability::Sync }
     }
 
-    /// What is wrong with so many replicas in a cluster of so many nodes.
+    /// Validates the replica count of a strong table in a cluster of `nodes` nodes.
     pub(super) fn check_replicas(replicas: i128, nodes: usize) -> Result<u8, String> {
         let possible = REPLICAS.into_iter().filter(|replicas| usize::from(*replicas) <= nodes);
         if let Some(replicas) = possible.clone().find(|one| i128::from(*one) == replicas) {
@@ -151,9 +153,10 @@ impl Class {
         ))
     }
 
-    /// What is wrong with the durability of so many replicas.
+    /// Validates that the durability is compatible with the replica count.
     pub(super) fn check(self) -> Result<Class, String> {
-        // A follower that forgets what it acknowledged can elect a leader that never had it.
+        // Without a log, a follower that loses acknowledged entries could elect a leader that never
+        // had them.
         if self.mode == Mode::Strong && self.replicas > 1 && self.durability == Durability::None {
             return Err("durability none keeps no log, and acknowledged writes of replicated \
                         tables need one; use sync or interval, or 1 replica"
@@ -164,13 +167,14 @@ impl Class {
 }
 
 impl Class {
-    /// Whether every replica takes writes.
+    /// Returns whether the class is eventually consistent.
     pub fn is_eventual(self) -> bool {
         matches!(self.mode, Mode::Eventual { .. })
     }
 
-    /// The classes of all copies of an eventual table; of another one, its own.
-    pub(super) fn copies(self) -> impl Iterator<Item = Class> {
+    /// Returns one class per replica for an eventual class, or only the class itself for a strong
+    /// one.
+    pub(super) fn replica_classes(self) -> impl Iterator<Item = Class> {
         (0..if self.is_eventual() { self.replicas } else { 1 }).map(move |copy| match self.mode {
             Mode::Strong => self,
             Mode::Eventual { .. } => Class { mode: Mode::Eventual { copy }, ..self },

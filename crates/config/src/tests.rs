@@ -5,7 +5,7 @@ fn local(nodes: u16) -> Config {
 }
 
 #[test]
-fn the_sample_is_valid_and_its_nodes_are_the_local_ones() {
+fn sample_is_valid_and_matches_the_local_cluster() {
     let sample =
         Config::parse("cluster.yaml", include_str!("../../../cluster.yaml")).expect("valid");
     assert_eq!(sample.nodes, local(3).nodes);
@@ -13,18 +13,19 @@ fn the_sample_is_valid_and_its_nodes_are_the_local_ones() {
     assert_eq!(sample.tables, local(3).tables, "all tables are strong and durable");
     assert_eq!(sample.replication, Replication::default());
     assert_eq!(sample.limits, Limits::default());
-    assert_eq!(sample.data_of(NodeId(2)), Path::new("./data/node-2"));
+    assert_eq!(sample.data_dir(NodeId(2)), Path::new("./data/node-2"));
 }
 
-/// What stands in the sample as a comment is said to be the default: it must be valid, and be it.
+/// The sample file presents its commented-out settings as the defaults, so they must be valid and
+/// equal the defaults.
 #[test]
-fn the_comments_of_the_sample_are_the_defaults() {
+fn commented_sample_settings_equal_the_defaults() {
     let text = include_str!("../../../cluster.yaml");
     let setting = |line: &str| {
         let name = line.split(':').next().unwrap_or_default().trim_start();
         line.contains(':') && !name.is_empty() && !name.contains(' ')
     };
-    // The lines about security are examples.
+    // The security settings are examples, not defaults.
     let (head, rest) = text.split_once("# Who may come in").expect("a section");
     let (security, tail) = rest.split_once("\n\n").expect("its end");
     let examples = security.lines().filter_map(|line| line.strip_prefix("# "));
@@ -51,7 +52,7 @@ fn the_comments_of_the_sample_are_the_defaults() {
 }
 
 #[test]
-fn a_local_cluster_has_the_ports_of_its_base() {
+fn local_cluster_derives_ports_from_the_base() {
     let config = local(3);
     let node = config.node(NodeId(2)).expect("listed");
     assert_eq!((node.client, node.peer, node.http), (7002, 7102, 7202));
@@ -90,7 +91,7 @@ fn a_local_cluster_has_the_class_it_is_given() {
 }
 
 #[test]
-fn the_strongest_is_the_greatest() {
+fn classes_are_ordered_by_strength() {
     assert!(Durability::None < Durability::Interval && Durability::Interval < Durability::Sync);
     let class = |replicas, durability| Class { mode: Mode::Strong, replicas, durability };
     assert!(class(1, Durability::None) < class(1, Durability::Sync));
@@ -99,9 +100,9 @@ fn the_strongest_is_the_greatest() {
 }
 
 #[test]
-fn the_digest_is_of_what_forms_the_cluster_and_nothing_else() {
+fn digest_covers_only_shared_settings() {
     let digest = local(3).digest("1 2 3");
-    // Nodes of different builds compare it: this number may change with the protocol only.
+    // Nodes running different builds compare this digest, so it may change only with the protocol.
     assert_eq!(digest, 14_699_880_361_929_205_772);
 
     let same = Config {
@@ -138,7 +139,7 @@ fn the_digest_is_of_what_forms_the_cluster_and_nothing_else() {
     assert_ne!(slower.digest("1 2 3"), digest);
 }
 
-/// The local cluster of three nodes with one table of another class.
+/// Returns the local three-node cluster with one table changed to `class`.
 fn with_table(index: usize, class: Class) -> Config {
     let mut config = local(3);
     config.tables[index].class = class;
@@ -147,9 +148,9 @@ fn with_table(index: usize, class: Class) -> Config {
 }
 
 #[test]
-fn the_layout_is_of_what_lies_where_and_nothing_else() {
+fn layout_covers_only_data_placement() {
     let layout = local(3).layout();
-    // It is on disks: these words may change with the format of what is there only.
+    // These strings are stored on disk, so they may change only with the on-disk format.
     let tables = ["0"; 16].join(" ");
     let expected = [
         ("partitions", "12"),
@@ -186,13 +187,13 @@ fn clusters_of_different_names_place_keys_differently() {
 }
 
 #[test]
-fn fnv1a_is_the_published_one() {
+fn fnv1a_matches_published_test_vectors() {
     assert_eq!(fnv1a(b""), 0xcbf2_9ce4_8422_2325);
     assert_eq!(fnv1a(b"foobar"), 0x8594_4171_f739_67e8);
 }
 
 #[test]
-fn a_file_that_cannot_be_read_is_named() {
+fn read_error_names_the_file() {
     let error = Config::load(Path::new("/nowhere/cluster.yaml")).expect_err("missing");
     let text = error.to_string();
     assert!(text.starts_with("cannot read /nowhere/cluster.yaml: "), "{text}");

@@ -1,9 +1,9 @@
-//! YAML as a tree whose every value knows its line, and the questions a reader of settings asks
-//! of it.
+//! A YAML tree in which every value has its source location, with typed accessors for settings.
 //!
-//! The tree stands between the YAML crate and the settings so that each message is ours: it names
-//! the place, the field by its whole path, and what would be right. Deriving the settings straight
-//! from the crate would give its words, and its positions only where it keeps them.
+//! The tree sits between the YAML crate and the settings so that this crate controls every error
+//! message. Each message gives the location, the field's full path and the valid values. Deriving
+//! `Deserialize` for the settings would produce the YAML crate's wording, and locations only where
+//! that crate preserves them.
 
 use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{MessageFormatter, Spanned, UserMessageFormatter};
@@ -11,45 +11,45 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// A line and a column, both from 1.
+/// A line and a column, both 1-based.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct YamlLocation {
     line: u64,
     column: u64,
 }
 
-impl Place {
-    /// Where a message points that has nowhere better to point.
-    const START: Place = Place { line: 1, column: 1 };
+impl YamlLocation {
+    /// The fallback location for errors that have none.
+    const START: YamlLocation = YamlLocation { line: 1, column: 1 };
 
-    fn of(location: serde_saphyr::Location) -> Place {
-        Place { line: location.line().max(1), column: location.column().max(1) }
+    fn of(location: serde_saphyr::Location) -> YamlLocation {
+        YamlLocation { line: location.line().max(1), column: location.column().max(1) }
     }
 }
 
-/// What is wrong, and where.
+/// A configuration error and its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Fault {
-    place: Place,
-    /// The field's whole path, or nothing when the text is no YAML at all.
+pub(super) struct YamlError {
+    place: YamlLocation,
+    /// The field's full path. Empty if the text is not valid YAML.
     path: String,
     problem: String,
 }
 
-impl Fault {
-    /// The message as the operator reads it.
+impl YamlError {
+    /// Formats the error for the operator, as `source:line:column: path: problem`.
     pub(super) fn render(&self, source: &str) -> String {
-        let Fault { place: Place { line, column }, path, problem } = self;
+        let YamlError { place: YamlLocation { line, column }, path, problem } = self;
         let colon = if path.is_empty() { "" } else { ": " };
         format!("{source}:{line}:{column}: {path}{colon}{problem}")
     }
 }
 
-/// A value with its place.
+/// A YAML value and its location.
 #[derive(Debug)]
 pub(super) struct Tree {
     value: Value,
-    place: Place,
+    place: YamlLocation,
 }
 
 #[derive(Debug)]
@@ -64,12 +64,12 @@ enum Value {
 }
 
 impl Tree {
-    /// Reads one document.
-    pub(super) fn parse(text: &str) -> Result<Tree, Fault> {
+    /// Parses a single YAML document.
+    pub(super) fn parse(text: &str) -> Result<Tree, YamlError> {
         serde_saphyr::from_str(text).map_err(|error| {
-            let place = error.location().map_or(Place::START, Place::of);
+            let place = error.location().map_or(YamlLocation::START, YamlLocation::of);
             let problem = UserMessageFormatter.format_message(error.without_snippet()).into_owned();
-            Fault { place, path: String::new(), problem }
+            YamlError { place, path: String::new(), problem }
         })
     }
 
@@ -89,7 +89,7 @@ impl Tree {
 impl<'de> Deserialize<'de> for Tree {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Tree, D::Error> {
         let Spanned { value, referenced, .. } = Spanned::<Value>::deserialize(deserializer)?;
-        Ok(Tree { value, place: Place::of(referenced) })
+        Ok(Tree { value, place: YamlLocation::of(referenced) })
     }
 }
 
@@ -129,7 +129,8 @@ impl<'de> Visitor<'de> for AnyValue {
     }
 
     fn visit_u128<E: de::Error>(self, value: u128) -> Result<Value, E> {
-        // Past every range that a setting has, so the exact number no longer matters.
+        // Saturate: such a number is out of range for every setting, so its exact value does not
+        // matter.
         Ok(Value::Number(i128::try_from(value).unwrap_or(i128::MAX)))
     }
 
@@ -158,21 +159,21 @@ impl<'de> Visitor<'de> for AnyValue {
     }
 }
 
-/// A group of fields whose names are all known.
+/// A YAML mapping that contains only known field names.
 pub(super) struct Section<'a> {
     path: String,
-    place: Place,
+    place: YamlLocation,
     fields: &'a [(Spanned<String>, Tree)],
     is_secret: bool,
 }
 
 impl<'a> Section<'a> {
-    /// The document itself.
-    pub(super) fn root(tree: &'a Tree, known: &[&str]) -> Result<Section<'a>, Fault> {
+    /// Returns the document's top-level mapping.
+    pub(super) fn root(tree: &'a Tree, known: &[&str]) -> Result<Section<'a>, YamlError> {
         Field { path: String::new(), tree, is_secret: false }.section(known)
     }
 
-    /// The field of this name; one that is left empty is as good as left out.
+    /// Returns the named field. A field with a null value counts as absent.
     pub(super) fn get(&self, name: &str) -> Option<Field<'a>> {
         let (_, tree) = self.fields.iter().find(|(key, _)| key.value == name)?;
         if matches!(tree.value, Value::Null) {
@@ -181,42 +182,42 @@ impl<'a> Section<'a> {
         Some(Field { path: join(&self.path, name), tree, is_secret: self.is_secret })
     }
 
-    /// Whether a field is named, be it empty.
-    pub(super) fn names(&self, name: &str) -> bool {
+    /// Returns whether the field is present, even with a null value.
+    pub(super) fn contains(&self, name: &str) -> bool {
         self.fields.iter().any(|(key, _)| key.value == name)
     }
 
-    /// The field of this name, which must be there; `right` says what it holds.
-    pub(super) fn need(&self, name: &str, right: &str) -> Result<Field<'a>, Fault> {
-        self.get(name).ok_or_else(|| Fault {
+    /// Returns a required field. If it is missing, the error includes `hint` as a hint.
+    pub(super) fn require(&self, name: &str, hint: &str) -> Result<Field<'a>, YamlError> {
+        self.get(name).ok_or_else(|| YamlError {
             place: self.place,
             path: join(&self.path, name),
-            problem: format!("is missing; {right}"),
+            problem: format!("is missing; {hint}"),
         })
     }
 }
 
-/// A value with the path that leads to it.
+/// A YAML value and its path from the root.
 #[derive(Clone)]
 pub(super) struct Field<'a> {
     path: String,
-    /// No message may repeat it, or anything in it.
+    /// Whether error messages must omit this value and everything nested in it.
     is_secret: bool,
     tree: &'a Tree,
 }
 
 impl<'a> Field<'a> {
-    /// What is wrong with this value.
-    pub(super) fn fault(&self, problem: impl Into<String>) -> Fault {
-        Fault { place: self.tree.place, path: self.path.clone(), problem: problem.into() }
+    /// Creates an error located at this value.
+    pub(super) fn error(&self, problem: impl Into<String>) -> YamlError {
+        YamlError { place: self.tree.place, path: self.path.clone(), problem: problem.into() }
     }
 
-    /// The same value, which may hold secrets.
+    /// Marks the value as possibly containing secrets.
     pub(super) fn secret(self) -> Field<'a> {
         Field { is_secret: true, ..self }
     }
 
-    /// Its whole name.
+    /// Returns the field's full path, such as `nodes[1].host`.
     pub(super) fn path(&self) -> &str {
         &self.path
     }
@@ -225,12 +226,12 @@ impl<'a> Field<'a> {
         if self.is_secret { "something else".to_owned() } else { self.tree.kind() }
     }
 
-    fn expected(&self, what: &str) -> Fault {
-        self.fault(format!("expected {what}, found {}", self.found()))
+    fn expected(&self, what: &str) -> YamlError {
+        self.error(format!("expected {what}, found {}", self.found()))
     }
 
-    /// A group of fields, none of them unknown.
-    pub(super) fn section(self, known: &[&str]) -> Result<Section<'a>, Fault> {
+    /// Reads the value as a mapping, rejecting any field not in `known`.
+    pub(super) fn section(self, known: &[&str]) -> Result<Section<'a>, YamlError> {
         let Value::Map(fields) = &self.tree.value else {
             return Err(self.expected("fields of the form `name: value`"));
         };
@@ -242,8 +243,8 @@ impl<'a> Field<'a> {
                 Some(name) => format!("did you mean \"{name}\"?"),
                 None => format!("known here: {}", known.join(", ")),
             };
-            return Err(Fault {
-                place: Place::of(key.referenced),
+            return Err(YamlError {
+                place: YamlLocation::of(key.referenced),
                 path: if self.is_secret { self.path } else { join(&self.path, &key.value) },
                 problem: format!("unknown field; {hint}"),
             });
@@ -251,8 +252,8 @@ impl<'a> Field<'a> {
         Ok(Section { path: self.path, place: self.tree.place, fields, is_secret: self.is_secret })
     }
 
-    /// A list's values.
-    pub(super) fn list(&self) -> Result<Vec<Field<'a>>, Fault> {
+    /// Reads the value as a list.
+    pub(super) fn list(&self) -> Result<Vec<Field<'a>>, YamlError> {
         let Value::List(list) = &self.tree.value else {
             return Err(self.expected("a list"));
         };
@@ -264,11 +265,11 @@ impl<'a> Field<'a> {
         Ok(list.iter().enumerate().map(field).collect())
     }
 
-    /// Text.
-    pub(super) fn text(&self) -> Result<&'a str, Fault> {
+    /// Reads the value as a string.
+    pub(super) fn text(&self) -> Result<&'a str, YamlError> {
         match &self.tree.value {
             Value::Text(text) => Ok(text),
-            Value::Bool(_) | Value::Number(_) | Value::Fraction(_) => Err(self.fault(format!(
+            Value::Bool(_) | Value::Number(_) | Value::Fraction(_) => Err(self.error(format!(
                 "expected text, found {}; quote it if that is meant",
                 self.found()
             ))),
@@ -276,19 +277,20 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// Yes or no.
-    pub(super) fn flag(&self) -> Result<bool, Fault> {
+    /// Reads the value as a boolean.
+    pub(super) fn flag(&self) -> Result<bool, YamlError> {
         match self.tree.value {
             Value::Bool(flag) => Ok(flag),
             _ => Err(self.expected("true or false")),
         }
     }
 
-    /// One of a few words.
-    pub(super) fn word<T: Copy>(&self, words: &[(&str, T)]) -> Result<T, Fault> {
+    /// Reads the value as one of the keywords in `words`.
+    pub(super) fn word<T: Copy>(&self, words: &[(&str, T)]) -> Result<T, YamlError> {
         let found = match &self.tree.value {
             Value::Text(text) => words.iter().find(|(word, _)| word == text),
-            // YAML's own words for a boolean: `off` is one of the log levels.
+            // YAML parses `off` as the boolean false, but `off` is also a keyword, such as a log
+            // level.
             Value::Bool(false) => words.iter().find(|(word, _)| *word == "off"),
             _ => None,
         };
@@ -297,8 +299,8 @@ impl<'a> Field<'a> {
         Ok(*value)
     }
 
-    /// A whole number within a range.
-    pub(super) fn number<T>(&self, range: RangeInclusive<T>) -> Result<T, Fault>
+    /// Reads the value as an integer within `range`.
+    pub(super) fn number<T>(&self, range: RangeInclusive<T>) -> Result<T, YamlError>
     where
         T: TryFrom<i128> + PartialOrd + fmt::Display,
     {
@@ -307,7 +309,7 @@ impl<'a> Field<'a> {
         };
         match T::try_from(number) {
             Ok(number) if range.contains(&number) => Ok(number),
-            _ => Err(self.fault(format!(
+            _ => Err(self.error(format!(
                 "{number} is out of range; it may be {} to {}",
                 range.start(),
                 range.end()
@@ -315,8 +317,8 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// A number of bytes: `65536` or `64KiB`.
-    pub(super) fn bytes<T>(&self, range: RangeInclusive<T>) -> Result<T, Fault>
+    /// Reads the value as a size in bytes, such as `65536` or `64KiB`.
+    pub(super) fn bytes<T>(&self, range: RangeInclusive<T>) -> Result<T, YamlError>
     where
         T: TryFrom<u64> + PartialOrd + fmt::Display,
     {
@@ -325,7 +327,7 @@ impl<'a> Field<'a> {
         let bytes = self.quantity(&UNITS, "a size such as 65536, 64KiB or 512MiB")?;
         match T::try_from(bytes) {
             Ok(bytes) if range.contains(&bytes) => Ok(bytes),
-            _ => Err(self.fault(format!(
+            _ => Err(self.error(format!(
                 "{bytes} bytes are out of range; it may be {} to {} bytes",
                 range.start(),
                 range.end()
@@ -333,13 +335,13 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// A duration: `5000` (milliseconds) or `5s`.
-    pub(super) fn duration(&self, range: RangeInclusive<Duration>) -> Result<Duration, Fault> {
+    /// Reads the value as a duration, such as `5000` (milliseconds) or `5s`.
+    pub(super) fn duration(&self, range: RangeInclusive<Duration>) -> Result<Duration, YamlError> {
         const UNITS: [(&str, u64); 4] = [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000)];
         let ms = self.quantity(&UNITS, "a time such as 5000 (milliseconds), 500ms, 5s or 2m")?;
         let duration = Duration::from_millis(ms);
         if !range.contains(&duration) {
-            return Err(self.fault(format!(
+            return Err(self.error(format!(
                 "{ms} ms is out of range; it may be {} to {} ms",
                 range.start().as_millis(),
                 range.end().as_millis()
@@ -348,8 +350,8 @@ impl<'a> Field<'a> {
         Ok(duration)
     }
 
-    /// A number in the first of the units, or digits followed by one of them.
-    fn quantity(&self, units: &[(&str, u64)], what: &str) -> Result<u64, Fault> {
+    /// Reads an integer with an optional unit suffix. A bare integer is in the first of `units`.
+    fn quantity(&self, units: &[(&str, u64)], what: &str) -> Result<u64, YamlError> {
         let found = match &self.tree.value {
             Value::Number(number) => u64::try_from(*number).ok(),
             Value::Text(text) => {
@@ -371,13 +373,13 @@ fn join(path: &str, name: &str) -> String {
     }
 }
 
-/// The known name closest to a mistyped one, if any is close enough to be meant.
+/// Returns the known name closest to a mistyped one, if any is close enough to suggest.
 fn nearest<'k>(name: &str, known: &[&'k str]) -> Option<&'k str> {
     let (far, best) = known.iter().map(|known| (distance(name, known), *known)).min()?;
     (far <= 1 + best.len() / 4).then_some(best)
 }
 
-/// Letters to insert, drop or change to get from one name to the other (Levenshtein 1966).
+/// Returns the edit distance between two names (Levenshtein, 1966).
 fn distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();

@@ -1,16 +1,15 @@
-//! What the raft crate has to say goes to our log, under the target `raft`.
+//! Forwards the raft crate's slog output to our log, under the target `raft`.
 //!
-//! It speaks through slog and is talkative: an election is five lines of `info`. So its levels are
-//! one down in ours. The events of a node, such as a new leader, are logged by the code that owns
+//! The crate is verbose: one election logs five `info` lines. Each level is therefore lowered by
+//! one. Events that matter to operators, such as a new leader, are logged by the code that handles
 //! them.
 
 use slog::{Drain, KV, OwnedKVList, Record, Serializer};
 use std::fmt::{self, Write};
 
-/// The target of the lines.
 const TARGET: &str = "raft";
 
-/// A logger for one replica.
+/// Returns a logger for one replica.
 pub(crate) fn logger() -> slog::Logger {
     slog::Logger::root(Bridge, slog::o!())
 }
@@ -25,7 +24,7 @@ impl Drain for Bridge {
         let level = level(record.level());
         if log::log_enabled!(target: TARGET, level) {
             let mut pairs = Pairs(String::new());
-            // Writing to a string does not fail, and a value that cannot be shown is left out.
+            // Writing to a string cannot fail. A value that fails to format is omitted.
             let _ = record.kv().serialize(record, &mut pairs);
             let _ = values.serialize(record, &mut pairs);
             log::log!(target: TARGET, level, "{}{}", record.msg(), pairs.0);
@@ -44,7 +43,7 @@ fn level(level: slog::Level) -> log::Level {
     }
 }
 
-/// `, key value` for each pair.
+/// A serializer that appends `, key value` for each pair.
 struct Pairs(String);
 
 impl Serializer for Pairs {

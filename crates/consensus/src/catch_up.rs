@@ -1,14 +1,14 @@
-//! How a leader serves a follower whose next entry has left memory: from the log on disk while that
-//! has the entry, and by a snapshot after that.
+//! Catch-up for followers whose next entry was evicted from the leader's memory. The leader reads
+//! the entry from the on-disk log, and falls back to a snapshot if the entry is gone.
 //!
-//! The raft crate knows the log in memory only, and would send a snapshot at once. It is refused
-//! one. Instead each answer of the follower leads to a [`Fetch`], and what the disk gives back
-//! leaves as an ordinary append. The crate counts it like one of its own, so it also deals with
-//! appends that are lost or rejected.
+//! The raft crate sees only the in-memory log and would send a snapshot immediately, so its
+//! snapshot requests are refused. Instead, each response from the follower triggers a [`Fetch`],
+//! whose result is sent as an ordinary append. The crate tracks that append like its own, and so
+//! handles loss and rejection.
 //!
-//! Only applied entries leave memory, so what is fetched is committed. That does not hold for what
-//! the disk has up to a snapshot that this replica started from or installed: it may be the remains
-//! of a diverging log, and is never fetched.
+//! Only applied entries are evicted, so fetched entries are committed. The exception is on-disk
+//! entries at or below a snapshot that this replica started from or installed. They may be left
+//! over from a diverged log, and are never fetched.
 
 use super::log::read_entry;
 use super::{Fetch, Group, ReplicaId};
@@ -17,30 +17,33 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, StateRole};
 use std::collections::BTreeMap;
 
-/// Entries of one fetch: each is a read of the disk, and writes wait meanwhile.
+/// The maximum number of entries per fetch. Each entry costs a disk read, which delays writes.
 const FETCH_ENTRIES_MAX: u64 = 1024;
 
-/// Fetched appends that are under way to one follower. Together they fill the window at most.
+/// The maximum number of fetched appends in flight per follower. Together they fit in the window.
 const FETCHED_APPENDS_MAX: usize = 4;
 
-/// What a leader has asked of its disk in this term.
+/// The leader's disk reads in the current term.
 #[derive(Default)]
 pub(super) struct Fetches {
-    /// To be brought out by the next drive.
-    pub(super) asked: Vec<Fetch>,
+    /// Fetches for the next drive to emit.
+    pub(super) pending: Vec<Fetch>,
     latest: BTreeMap<ReplicaId, LatestFetch>,
 }
 
 /// The latest fetch for one follower.
 struct LatestFetch {
     is_answered: bool,
-    /// The bytes that had left memory when it was asked for.
+    /// The log's total of evicted bytes when the fetch was issued.
     compacted_bytes: u64,
 }
 
 impl Group {
-    /// Sees to the next append for a follower that has answered, if memory cannot give it. The answer
-    /// to a heartbeat allows for one beyond the window: those under way may all be lost.
+    /// Issues a fetch or a snapshot for a follower that has responded, if its next entry is not in
+    /// memory.
+    ///
+    /// A heartbeat response permits one append beyond the in-flight limit, because all appends in
+    /// flight may have been lost.
     pub(super) fn catch_up(&mut self, to: ReplicaId, after_heartbeat: bool) {
         let (raft, log) = (&self.raw.raft, self.raw.store());
         let Some(progress) = raft.prs().get(to.0) else { return };
@@ -59,23 +62,23 @@ impl Group {
         if is_full || latest.is_some_and(|latest| !latest.is_answered) {
             return;
         }
-        // A follower gains on its leader only if it is sent more than has left memory meanwhile.
+        // The follower catches up only if it receives entries faster than the leader evicts them.
         let compacted_bytes = log.compacted_bytes();
         let meanwhile = latest.map_or(0, |latest| compacted_bytes - latest.compacted_bytes);
         let more = (2 * meanwhile).min(self.window_bytes / FETCHED_APPENDS_MAX as u64);
         let bytes_max = raft.max_msg_size.max(more);
-        // One entry is enough to find out whether the logs agree.
+        // When probing, one entry is enough to check whether the logs match.
         let count = if progress.state == ProgressState::Probe { 1 } else { FETCH_ENTRIES_MAX };
         let high = (low + count).min(log.base() + 1);
-        self.fetches.asked.push(Fetch { to, term: raft.term, low, high, bytes_max });
+        self.fetches.pending.push(Fetch { to, term: raft.term, low, high, bytes_max });
         self.fetches.latest.insert(to, LatestFetch { is_answered: false, compacted_bytes });
     }
 
-    /// Takes the disk's answer to a fetch: index and payload of each entry, in order. No entries
-    /// mean that the first one is gone.
+    /// Handles the result of a fetch: the index and payload of each entry, in order. An empty list
+    /// means that the first entry is no longer on disk.
     ///
     /// # Errors
-    /// In words, when they are not entries that this replica has logged: the node must stop.
+    /// Fails if the entries are not ones that this replica wrote. The node must then stop.
     pub fn fetched(&mut self, fetch: Fetch, entries: &[(u64, Bytes)]) -> Result<(), String> {
         let latest = self.fetches.latest.get_mut(&fetch.to);
         let Some(latest) = latest.filter(|_| fetch.term == self.raw.raft.term) else {
@@ -87,11 +90,12 @@ impl Group {
             false => self.send_fetched(fetch, entries)?,
         }
         self.catch_up(fetch.to, false);
-        self.settle();
+        self.after_raft_call();
         Ok(())
     }
 
-    /// Sends the entries, unless the follower needs others by now.
+    /// Sends the fetched entries, unless the follower's next index has changed or replication to it
+    /// is paused.
     fn send_fetched(&mut self, fetch: Fetch, entries: &[(u64, Bytes)]) -> Result<(), String> {
         let mut append = Message {
             msg_type: MessageType::MsgAppend,

@@ -1,177 +1,187 @@
-//! Why a leader may answer reads without asking: promises and leases.
+//! Leases, which let a leader serve reads without contacting a quorum.
 //!
-//! A voter that hears its leader promises, by its own monotonic clock, to vote for no other replica
-//! for a while. So a leader whose heartbeat a majority has confirmed knows that no other leads
-//! until that while has passed since it *sent* the heartbeat. It takes a margin off for clocks that
-//! run at different speed, and until then answers reads from what it applied. The bound on the
-//! clocks is that margin: a leader's clock that runs slower than a voter's by more than one part in
-//! ten is not provided for.
+//! A voter that receives a message from its leader starts a *follower lease*: it votes for no other
+//! replica for a fixed period of its monotonic clock. Once a quorum acknowledges a heartbeat, no
+//! other leader can be elected within that period, counted from when the heartbeat was *sent*.
 //!
-//! What would break it, and what is done about it:
-//! - A voter that restarts has forgotten its promise: it keeps one from its start.
-//! - A leader that hands over allows its successor to be elected at once, promise or not: it gives
-//!   its lease up before, and takes none in that term any more once the word has left.
-//! - A change of configuration brings in voters that promised nothing: the lease ends with it.
-//! - A confirmation is tied to the term that asked for it.
-//! - A machine is suspended: the monotonic clock counts that time, or the lease would outlive it.
-//! - A virtual machine is paused, and no clock in it counts that time. Once its wall clock is
-//!   corrected the two clocks differ by it, so a lease holds only while they have not drifted apart
-//!   since its asking by more than half of the margin. Until the correction nothing in the machine
-//!   can tell, so what corrects the clock has to do so before the node is asked anything.
-//! - A promise is given back early only when the process it was made to is dead: it answers no
-//!   read, whatever its lease said, and the process that comes after it begins without one.
+//! The *leader lease* is that period minus a margin for clock drift. While it lasts, the leader
+//! serves reads from its applied state. Safety assumes that the leader's clock runs at most 10%
+//! slower than any voter's.
+//!
+//! Hazards and their remedies:
+//!
+//! - **Restart.** A restarted voter has forgotten its follower lease, so it starts a new one.
+//! - **Leadership transfer.** The transferee is elected despite follower leases. The leader drops
+//!   its lease first, and takes no new one in that term after sending `MsgTimeoutNow`.
+//! - **Membership change.** New voters have no follower lease, so the change ends the leader lease.
+//! - **Late responses.** A ReadIndex request is valid only in the term that sent it.
+//! - **Suspend.** The monotonic clock must count suspended time, or the lease would outlast its
+//!   period.
+//! - **Paused virtual machine.** No guest clock counts the pause, but the wall clock jumps when it
+//!   is corrected. A lease is therefore valid only while the two clocks have drifted apart by at
+//!   most half the margin since its request. The pause is undetectable until the correction, so the
+//!   clock must be corrected before the node receives requests.
+//! - **Early release.** A follower lease is released early only if the leader's process is dead. A
+//!   dead process serves no reads, and a restarted one has no lease.
 
-use super::rules::{GroupRule, kept};
+use super::rules::{GroupRule, enabled};
 use quorate_base::ids::Now;
 use std::collections::VecDeque;
 
-/// Confirmations asked for in the meantime wait at least this long for the one under way.
-const ASK_EVERY_MS: u64 = 10;
+/// The minimum time between ReadIndex requests while one is in flight, in ms.
+const READ_INDEX_INTERVAL_MS: u64 = 10;
 
-/// A voter's promise to its leader.
-pub(crate) struct Promise {
+/// A follower lease: the period in which a voter votes for no replica other than its leader.
+pub(crate) struct FollowerLease {
     length: u64,
     until: u64,
 }
 
-impl Promise {
-    /// No promise yet; every one will be for `length` ms.
-    pub(crate) fn new(length: u64) -> Promise {
-        Promise { length, until: 0 }
+impl FollowerLease {
+    /// Creates an expired lease. Each renewal lasts `length` ms.
+    pub(crate) fn new(length: u64) -> FollowerLease {
+        FollowerLease { length, until: 0 }
     }
 
-    /// The leader was heard at `mono`, or may have been heard before a restart at `mono`.
+    /// Renews the lease from `mono`: the time of a message from the leader, or of a restart that
+    /// may have followed one.
     pub(crate) fn renew(&mut self, mono: u64) {
         self.until = self.until.max(mono + self.length);
     }
 
-    /// The process that it was made to is dead.
+    /// Ends the lease early. Safe only if the leader's process is dead.
     pub(crate) fn release(&mut self) {
         self.until = 0;
     }
 
-    /// Whether a vote at `mono` would break it.
-    pub(crate) fn binds(&self, mono: u64) -> bool {
+    /// Returns whether the lease forbids voting at `mono`.
+    pub(crate) fn is_active(&self, mono: u64) -> bool {
         mono < self.until
     }
 }
 
-/// What a read that waits for a confirmation holds on to: it may be answered once a confirmation of
-/// this number or a later one has come.
+/// The sequence number of a ReadIndex request. A read that holds this ticket may be served once
+/// this request or a later one is confirmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Confirmation(pub u64);
+pub struct ReadIndexTicket(pub u64);
 
-/// A leader's lease, and the confirmations that renew it.
+/// A leader's lease, and the ReadIndex requests that renew it.
 pub(crate) struct Lease {
     length: u64,
-    /// By how much the two clocks may drift apart before it counts for nothing.
+    /// The maximum drift between the wall and monotonic clocks, in ms. More drift invalidates the
+    /// lease.
     drift: u64,
     until: u64,
-    /// When it was asked for.
+    /// The send time of the request that last renewed the lease.
     since: Now,
-    /// Confirmations under way, and when each was asked for.
-    asked: VecDeque<(Confirmation, Now)>,
-    last: Confirmation,
-    /// A read holds the ticket after `last`.
-    wanted: bool,
-    /// In this term leadership was handed over, so a successor may be elected at any moment.
+    /// The ReadIndex requests in flight, with their send times.
+    in_flight: VecDeque<(ReadIndexTicket, Now)>,
+    last: ReadIndexTicket,
+    /// Whether a read is waiting for the request after `last`, which has not been sent yet.
+    has_deferred: bool,
+    /// Whether leadership was handed over in this term, so that a successor may be elected at any
+    /// moment.
     handed_over: bool,
 }
 
 impl Lease {
-    /// No lease yet; every one will be for `length` ms from the asking, while the two clocks do not
-    /// drift apart by more than `drift` ms.
+    /// Creates an expired lease. Each renewal lasts `length` ms from its request, provided that the
+    /// wall and monotonic clocks drift apart by at most `drift` ms.
     pub(crate) fn new(length: u64, drift: u64) -> Lease {
         Lease {
             length,
             drift,
             until: 0,
             since: Now::default(),
-            asked: VecDeque::new(),
-            last: Confirmation(0),
-            wanted: false,
+            in_flight: VecDeque::new(),
+            last: ReadIndexTicket(0),
+            has_deferred: false,
             handed_over: false,
         }
     }
 
-    /// Another term or role: nothing of before counts.
+    /// Discards the lease and all requests after a change of term or role.
     pub(crate) fn reset(&mut self) {
-        self.give_up();
-        self.wanted = false;
+        self.revoke();
+        self.has_deferred = false;
         self.handed_over = false;
     }
 
-    /// The lease ends, and confirmations under way renew nothing: they are asked for again, since
-    /// reads wait for them.
-    pub(crate) fn give_up(&mut self) {
+    /// Ends the lease and discards the requests in flight, so that they cannot renew it. A new
+    /// request replaces them, because reads are still waiting.
+    pub(crate) fn revoke(&mut self) {
         self.until = 0;
-        self.wanted |= !self.asked.is_empty();
-        self.asked.clear();
+        self.has_deferred |= !self.in_flight.is_empty();
+        self.in_flight.clear();
     }
 
-    /// A successor is being prepared: the lease ends, for now.
+    /// Ends the lease at the start of a leadership transfer. The lease can be renewed if the
+    /// transfer is aborted.
     pub(crate) fn pause(&mut self) {
         self.until = 0;
     }
 
-    /// The message that makes another replica stand for election leaves: no lease in this term any
-    /// more, for it may arrive at any moment.
+    /// Disables the lease for the rest of the term. Called when `MsgTimeoutNow` is sent, because
+    /// that message may arrive and start an election at any later time.
     pub(crate) fn hand_over(&mut self) {
         self.until = 0;
         self.handed_over = true;
     }
 
-    /// Until when the lease runs, as far as can be told at `now`; 0 for never.
+    /// Returns the lease's expiry in monotonic ms. Returns 0 if there is no lease, or if the clocks
+    /// have drifted too far apart by `now`.
     #[inline]
     pub(crate) fn until(&self, now: Now) -> u64 {
-        let counts =
-            now.drift_since(self.since) <= self.drift || !kept(GroupRule::LeaseWatchesBothClocks);
+        let counts = now.drift_since(self.since) <= self.drift
+            || !enabled(GroupRule::LeaseWatchesBothClocks);
         if counts { self.until } else { 0 }
     }
 
-    /// The ticket for a read at `now`, and whether its confirmation is to be sent now.
-    pub(crate) fn ask(&mut self, now: Now) -> (Confirmation, bool) {
-        if self.can_ask(now) {
-            return (self.take(now), true);
+    /// Returns the ticket for a read that arrives at `now`, and whether to send its request
+    /// immediately.
+    pub(crate) fn request(&mut self, now: Now) -> (ReadIndexTicket, bool) {
+        if self.can_send(now) {
+            return (self.start_request(now), true);
         }
-        self.wanted = true;
-        if !kept(GroupRule::ConfirmationsAreLaterThanReads) {
+        self.has_deferred = true;
+        if !enabled(GroupRule::ReadIndexFollowsRead) {
             return (self.last, false);
         }
-        (Confirmation(self.last.0 + 1), false)
+        (ReadIndexTicket(self.last.0 + 1), false)
     }
 
-    /// The confirmation that was put off, once it is to be sent.
-    pub(crate) fn ask_again(&mut self, now: Now) -> Option<Confirmation> {
-        (self.wanted && self.can_ask(now)).then(|| self.take(now))
+    /// Returns the ticket of the deferred request, if that request is due to be sent.
+    pub(crate) fn take_deferred(&mut self, now: Now) -> Option<ReadIndexTicket> {
+        (self.has_deferred && self.can_send(now)).then(|| self.start_request(now))
     }
 
-    fn can_ask(&self, now: Now) -> bool {
-        self.asked.back().is_none_or(|(_, at)| now.mono >= at.mono + ASK_EVERY_MS)
+    fn can_send(&self, now: Now) -> bool {
+        self.in_flight.back().is_none_or(|(_, at)| now.mono >= at.mono + READ_INDEX_INTERVAL_MS)
     }
 
-    fn take(&mut self, now: Now) -> Confirmation {
+    fn start_request(&mut self, now: Now) -> ReadIndexTicket {
         self.last.0 += 1;
-        self.wanted = false;
-        self.asked.push_back((self.last, now));
+        self.has_deferred = false;
+        self.in_flight.push_back((self.last, now));
         self.last
     }
 
-    /// A majority has confirmed, by `now`, what was asked with this ticket. Returns it unless it is
-    /// void; the lease runs again unless a successor is being prepared.
+    /// Records that a quorum has confirmed `ticket`, and renews the lease unless leadership is
+    /// being transferred or was handed over. Returns the ticket, or `None` if the request is no
+    /// longer in flight.
     pub(crate) fn confirm(
         &mut self,
-        ticket: Confirmation,
+        ticket: ReadIndexTicket,
         now: Now,
         transferring: bool,
-    ) -> Option<Confirmation> {
-        let at = self.asked.iter().position(|(asked, _)| *asked == ticket)?;
-        let (_, asked_at) = self.asked[at];
-        self.asked.drain(..=at);
-        let asked_at = if kept(GroupRule::LeaseRunsFromAsking) { asked_at } else { now };
+    ) -> Option<ReadIndexTicket> {
+        let at = self.in_flight.iter().position(|(asked, _)| *asked == ticket)?;
+        let (_, sent_at) = self.in_flight[at];
+        self.in_flight.drain(..=at);
+        let sent_at = if enabled(GroupRule::LeaseStartsAtRequest) { sent_at } else { now };
         if !self.handed_over && !transferring {
-            self.until = self.until.max(asked_at.mono + self.length);
-            self.since = asked_at;
+            self.until = self.until.max(sent_at.mono + self.length);
+            self.since = sent_at;
         }
         Some(ticket)
     }

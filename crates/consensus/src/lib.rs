@@ -1,9 +1,9 @@
-//! One partition's raft group, as one of its replicas sees it.
+//! Raft replication for one partition, as a state machine without I/O.
 //!
-//! [`Group`] is a state machine around the raft crate's, and this file and those below it are the
-//! only ones that meet that crate. Messages of peers, proposals, time and the news that something
-//! is durable or applied go in; [`Group::drive`] brings out what is to be done: messages to send
-//! now, entries to log and sync, entries to apply. Nothing here knows a socket, a file or a clock.
+//! Each partition is replicated by its own raft group. The replicas agree on one log, and a
+//! committed entry survives the failure of any minority. [`Group`] is one replica. It wraps the
+//! `raft` crate, which no other part of the workspace uses, and has no socket, file or clock. The
+//! caller passes in events, then calls [`Group::drive`] to collect the resulting work.
 //!
 //! ```text
 //!              step  propose  tick  confirm
@@ -15,57 +15,84 @@
 //!          .--------------.-+-----------.--------------.
 //!          v              v             v              v
 //!       messages       persist      committed      confirmed
-//!     (send at once)  (log, sync)  (apply, in     (reads that
-//!                                    order)          waited)
+//!      (send now)   (append, sync) (apply in     (serve waiting
+//!                                     order)         reads)
 //! ```
 //!
-//! **The order of duties.** A leader's appends leave at once, beside its own sync and not after it;
-//! a follower's acknowledgement, and whatever else depends on its disk, is held here until
-//! [`Group::persisted`] says that what it depends on is durable. So the caller sends all that it is
-//! given. What needs no disk does not wait for it, unless something before it does: readies are
-//! persisted in order. A leader's disk counts like any other: what a majority of followers has is
-//! applied while its own sync is under way.
+//! # Example: a write to three replicas
 //!
-//! **What is logged.** Term and vote when they change, and entries; never the commit index, which is
-//! found again by the next leader. One thing hangs on it: a configuration takes effect once it is
-//! committed, and a replica that forgot two of them could elect with a majority that shares no
-//! replica with the present one. So on recovery every change of members but the last one in the log
-//! counts as committed: a leader proposes a change only after the one before is applied. Behind a
-//! change of voters it proposes one that changes nothing, so that replicas that restart do not go
-//! on asking those that have left ([`Group::conclude`]).
+//! 1. The leader's caller invokes [`Group::propose`], then [`Group::drive`].
+//! 2. The output contains two appends and an entry to persist. The caller sends the appends while
+//!    it syncs the entry.
+//! 3. Each follower persists the entry. Its group withholds the acknowledgement until
+//!    [`Group::persisted`] is called.
+//! 4. Once any two replicas have synced the entry, it appears in [`Output::committed`]. The leader
+//!    need not be one of the two.
+//! 5. The caller applies the entry and calls [`Group::applied`].
 //!
-//! **Reads** are answered under a lease ([`Group::holds_lease`]) or, while there is none, after a
-//! confirmation asked for later than they came ([`Group::confirm`]). See [`lease`].
+//! Every message in the output is safe to send immediately. A message that needs no disk write is
+//! delayed only by earlier writes, because the raft crate's `Ready` batches are persisted in order.
 //!
-//! **A follower that lags** behind what memory keeps is served from the caller's disk
-//! ([`Output::fetches`], [`Group::fetched`]). See [`catch_up`].
+//! # Persistent state
 //!
-//! **Snapshots** travel outside raft: the leader's caller makes one and offers it
-//! ([`Group::offer_snapshot`]); what [`Output::snapshots`] then says is stream the bulk to that
-//! replica and hand it the message once the bulk has arrived.
+//! The term, the vote and the entries are persisted. The commit index is not, because the next
+//! leader rediscovers it.
 //!
-//! The raft crate's traps are named where they are avoided.
+//! Membership needs extra care, since a configuration takes effect on commit. A replica that forgot
+//! two committed changes could form a quorum disjoint from the current one. Recovery therefore
+//! treats every membership change except the last as committed. This is safe because a leader
+//! proposes a change only after applying the previous one. A no-op change follows each change of
+//! voters, so restarted replicas do not depend on removed voters ([`Group::finish_member_change`]).
+//!
+//! # Reads
+//!
+//! The leader serves reads locally while it has a lease ([`Group::holds_lease`]). Otherwise a read
+//! waits for a *ReadIndex request*: a heartbeat round, started after the read arrived, in which a
+//! quorum confirms the leader ([`Group::request_read_index`]). See [`lease`].
+//!
+//! # Lagging followers
+//!
+//! Entries that were evicted from memory are read from the caller's disk ([`Output::fetches`],
+//! [`Group::fetched`]); see [`catch_up`]. If the disk lacks them too, the caller creates a snapshot
+//! and offers it ([`Group::offer_snapshot`]). Snapshot data travels outside raft: for each item in
+//! [`Output::snapshots`], the caller streams the data and then delivers the accompanying message.
+//!
+//! # Modules
+//!
+//! | Modules | Purpose |
+//! | --- | --- |
+//! | `setup`, `recover` | Configuration and startup |
+//! | `step`, `wire`, `propose` | Incoming messages and proposals |
+//! | `ready`, `output` | `Ready` handling and its output |
+//! | `leadership`, `timers`, `lease` | Leadership, timers and leases |
+//! | `log`, `catch_up` | The in-memory log and reads from disk |
+//! | `members`, `replace`, `unsafe_recovery` | Membership, replica replacement and unsafe recovery |
+//! | `clock_reports` | Clock reports for a new leader |
+//! | `rules` | Safety rules that tests can disable |
+//! | `bridge` | The raft crate's log output |
+//!
+//! Pitfalls of the raft crate are documented next to their workarounds.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::disallowed_macros, reason = "a test may print its findings"))]
 
 mod bridge;
 mod catch_up;
-mod duties;
+mod clock_reports;
+mod leadership;
 mod lease;
 mod log;
 mod members;
-mod office;
 mod output;
-mod pace;
 mod propose;
+mod ready;
 mod recover;
 mod replace;
 mod rules;
 mod setup;
 mod step;
-mod survivor;
-mod time;
+mod timers;
+mod unsafe_recovery;
 mod wire;
 
 #[cfg(test)]
@@ -73,27 +100,28 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 
-pub use self::lease::Confirmation;
-pub use self::log::LogHead;
+pub use self::clock_reports::ReportedTime;
+pub use self::lease::ReadIndexTicket;
+pub use self::log::EntryHeader;
 pub use self::members::{MemberChange, Members};
 pub(crate) use self::output::STATE_BYTES;
 pub use self::output::{
-    Committed, Envelope, Fetch, Incoming, Logged, Outgoing, Output, Persist, SnapshotMeta,
+    Committed, Envelope, Fetch, IncomingSnapshot, LoggedEntry, OutgoingSnapshot, Output, Persist,
+    SnapshotMeta,
 };
 pub use self::rules::GroupRule;
-pub use self::setup::{Recovered, Setup};
-pub use self::survivor::{Survivor, survive};
-pub use self::time::TimeTold;
-pub use self::wire::is_beat;
+pub use self::setup::{GroupConfig, Recovered};
+pub use self::unsafe_recovery::{UnsafeRecovery, plan_unsafe_recovery};
+pub use self::wire::is_heartbeat;
 pub use quorate_base::ids::ReplicaId;
 
 use self::catch_up::Fetches;
-use self::duties::HeldReady;
-use self::lease::{Lease, Promise};
+use self::clock_reports::ClockReports;
+use self::lease::{FollowerLease, Lease};
 use self::log::Log;
-use self::pace::{Ticks, Timeouts};
-use self::rules::kept;
-use self::time::Hearsay;
+use self::ready::HeldReady;
+use self::rules::enabled;
+use self::timers::{Ticks, Timeouts};
 use bytes::Bytes;
 use quorate_base::ids::{Millis, Now};
 use raft::eraftpb::Message;
@@ -101,31 +129,32 @@ use raft::{RawNode, SnapshotStatus, StateRole};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
-/// The longest message that is stepped.
+/// The maximum size of an incoming message, in bytes.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 1 << 30;
 
-/// A follower keeps so many times the bytes of entries that a leader does: it does not know what
-/// the other followers lack, and may lead them next. So does a leader while a follower lacks them.
-const FOLLOWERS_RETAIN: u64 = 4;
+/// The factor by which a follower retains more entry bytes in memory than a leader. A follower may
+/// become leader next, and does not know which entries the other followers lack. A leader uses the
+/// larger limit too while a follower lags.
+const FOLLOWER_RETAIN_FACTOR: u64 = 4;
 
-/// Where a proposal stands in the log. Only if the entry that is applied at `index` is of `term` was
-/// it this one.
+/// The position of a proposal in the log. The proposal was committed only if the entry applied at
+/// `index` has this `term`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Position {
-    /// The term of the leader that appended it.
+    /// The term of the leader that appended the entry.
     pub term: u64,
-    /// The place in the log, from 1.
+    /// The log index, starting at 1.
     pub index: u64,
 }
 
-/// A replica's part in its group.
+/// A replica's raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// It follows a leader, or waits for one.
+    /// A replica that follows a leader or waits for one.
     Follower,
-    /// It asks for votes.
+    /// A replica that requests votes or pre-votes.
     Candidate,
-    /// It leads.
+    /// The leader of the current term.
     Leader,
 }
 
@@ -139,278 +168,295 @@ impl From<StateRole> for Role {
     }
 }
 
-/// The leader, as far as this replica knows.
+/// A replica's view of the group's leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Change {
-    /// Its own part.
+pub struct LeadershipState {
+    /// This replica's role.
     pub role: Role,
-    /// The term.
+    /// The current term.
     pub term: u64,
     /// The leader of that term, if known.
     pub leader: Option<ReplicaId>,
 }
 
-/// How far a replica is, as the leader knows.
+/// A replica's replication progress, as tracked by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
     /// The replica.
     pub id: ReplicaId,
-    /// The last entry it is known to hold.
+    /// The index of the last entry that the replica is known to have.
     pub matched: u64,
-    /// Whether it was heard within the last election timeout.
+    /// Whether the replica responded within the last election timeout.
     pub is_active: bool,
-    /// Whether it waits for a snapshot that is under way.
+    /// Whether a snapshot is in flight to the replica.
     pub awaits_snapshot: bool,
 }
 
-/// One replica of a partition's group.
+/// One replica of a partition's raft group.
 pub struct Group {
     id: ReplicaId,
     raw: RawNode<Log>,
     ticks: Ticks,
     timeouts: Timeouts,
-    promise: Promise,
+    follower_lease: FollowerLease,
     lease: Lease,
     retain_bytes: u64,
     election_ticks: usize,
     window_bytes: u64,
     appends_max: usize,
-    /// The appends that may be under way to a follower now.
+    /// The current limit on in-flight appends per follower.
     window: usize,
     unsynced_bytes_max: u64,
-    /// Bytes of entries that the disk has not got yet.
+    /// The total size of the entries that are not yet durable, in bytes.
     unsynced_bytes: u64,
-    /// The last entry that was brought out to be applied.
-    brought_out: u64,
-    /// The last one that the raft crate has brought out, which waits for this replica's disk.
-    brought_out_by_raft: u64,
-    /// The last one that is applied. The raft crate hears of it once it has brought it out itself.
+    /// The index of the last entry emitted for the caller to apply.
+    emitted_index: u64,
+    /// The index of the last committed entry emitted by the raft crate. It can trail `emitted_index`,
+    /// because the crate waits for the local sync.
+    raft_emitted_index: u64,
+    /// The index of the last applied entry. The raft crate is notified only up to
+    /// `raft_emitted_index`.
     applied: u64,
-    /// Leadership was offered to another because of the disk.
-    yields: bool,
-    /// The latest moment that was told.
+    /// Whether a leadership transfer was already attempted for the current disk stall.
+    stall_transfer_attempted: bool,
+    /// The latest time passed in by the caller.
     now: Now,
     held: VecDeque<HeldReady>,
     fetches: Fetches,
-    /// Messages whose time has come since the last drive.
+    /// Messages whose disk writes have become durable since the last drive.
     released: Vec<Message>,
-    /// The configuration as of what is applied, and those committed since, by index.
+    /// The configuration at the applied index. `members_ahead` lists the configurations committed
+    /// since then, with their indexes.
     members: Members,
     members_ahead: VecDeque<(u64, Members)>,
-    /// The latest change that is committed changed the voters.
-    is_open: bool,
-    /// Term and role that lease and timeouts are for.
-    standing: (u64, StateRole),
-    /// What the voters know of the group's time.
-    hearsay: Hearsay,
-    /// What was told last.
-    told: Change,
+    /// Whether the latest committed membership change altered the voters, and so must be followed
+    /// by a no-op change.
+    needs_noop_change: bool,
+    /// The term and role to which the lease and the election timeout belong.
+    term_and_role: (u64, StateRole),
+    /// The voters' readings of the group's clock.
+    clock_reports: ClockReports,
+    /// The leadership state last reported in the output.
+    reported_leadership: LeadershipState,
 }
 
 impl Group {
-    /// Lets time pass. However late it is called, it is one tick at most. Tells whether there may be
-    /// something to bring out because of it.
+    /// Advances the timers by at most one tick, however much time has passed. Returns whether there
+    /// may be new output.
     pub fn tick(&mut self, now: Now) -> bool {
-        self.pass(now);
-        let asked = self.ask_again();
+        self.advance_clock(now);
+        let asked = self.send_deferred_read_index();
         if !self.ticks.due(self.now.mono) {
             return asked;
         }
-        if self.yield_to_a_faster_disk() {
+        if self.step_down_if_disk_stalled() {
             return true;
         }
         let raft = &self.raw.raft;
-        let stands = raft.state != StateRole::Leader
+        let election_due = raft.state != StateRole::Leader
             && raft.election_elapsed + 1 >= raft.randomized_election_timeout();
-        let beats = raft.state == StateRole::Leader
+        let heartbeat_due = raft.state == StateRole::Leader
             && raft.heartbeat_elapsed() + 1 >= raft.heartbeat_timeout();
-        // The groups of a node beat together, for the sake of fewer packets: a new leader's beats
-        // are moved by less than the time between two, once.
-        let is_early = beats && !self.ticks.count().is_multiple_of(raft.heartbeat_timeout());
-        if stands && !self.may_stand() || is_early {
+        // Align a new leader's heartbeats with the tick count, so that all groups on a node send
+        // theirs together in fewer packets. This delays the heartbeat once, by less than one
+        // interval.
+        let is_early =
+            heartbeat_due && !self.ticks.count().is_multiple_of(raft.heartbeat_timeout());
+        if election_due && !self.may_campaign() || is_early {
             return asked;
         }
         let ticked = self.raw.tick();
-        self.settle();
-        let concluded = self.conclude();
+        self.after_raft_call();
+        let concluded = self.finish_member_change();
         asked || ticked || concluded
     }
 
-    /// Lets go of applied entries, but for the newest: those are for replicas that lag a little.
-    /// The others stay on disk until a snapshot holds them.
-    fn let_go(&mut self) {
+    /// Evicts applied entries from memory, retaining the newest for slightly lagging replicas.
+    /// Evicted entries stay on disk until a snapshot covers them.
+    fn evict_applied(&mut self) {
         let leads = self.raw.raft.state == StateRole::Leader;
-        let retain = if leads { self.retain_bytes } else { self.retain_bytes * FOLLOWERS_RETAIN };
+        let retain =
+            if leads { self.retain_bytes } else { self.retain_bytes * FOLLOWER_RETAIN_FACTOR };
         if self.raw.store().bytes() <= retain {
             return;
         }
-        self.keep(self.applied_index().min(self.known_everywhere()), retain);
-        self.keep(self.applied_index(), self.retain_bytes * FOLLOWERS_RETAIN);
+        self.evict_up_to(self.applied_index().min(self.min_match_index()), retain);
+        self.evict_up_to(self.applied_index(), self.retain_bytes * FOLLOWER_RETAIN_FACTOR);
     }
 
-    /// Its part.
+    /// Returns this replica's role.
     pub fn role(&self) -> Role {
         self.raw.raft.state.into()
     }
 
-    /// The leader of the present term, if known.
+    /// Returns the leader of the current term, if known.
     pub fn leader(&self) -> Option<ReplicaId> {
         Some(ReplicaId(self.raw.raft.leader_id)).filter(|id| id.0 != 0)
     }
 
-    /// Itself.
+    /// Returns this replica's id.
     pub fn id(&self) -> ReplicaId {
         self.id
     }
 
-    /// The present term.
+    /// Returns the current term.
     pub fn term(&self) -> u64 {
         self.raw.raft.term
     }
 
-    /// What is known to be committed.
+    /// Returns the highest index known to be committed.
     pub fn commit_index(&self) -> u64 {
         self.raw.raft.raft_log.committed
     }
 
-    /// The end of the log.
+    /// Returns the index of the last log entry.
     pub fn last_index(&self) -> u64 {
         self.raw.raft.raft_log.last_index()
     }
 
-    /// What is applied.
+    /// Returns the index of the last applied entry.
     pub fn applied_index(&self) -> u64 {
         self.applied
     }
 
-    /// The bytes of the entries in memory.
+    /// Returns the size of the entries in memory, in bytes.
     pub fn log_bytes(&self) -> u64 {
         self.raw.store().bytes()
     }
 
-    /// Whether it leads and has applied an entry of its own term, and with it all that was committed
-    /// before it led. Only then may it serve, lock and propose.
+    /// Returns whether this replica is the leader and has applied an entry of its own term, and
+    /// therefore every entry committed in earlier terms. Only such a leader may serve reads, grant
+    /// locks and propose.
     pub fn is_serving(&self) -> bool {
         self.raw.raft.state == StateRole::Leader
-            && (self.raw.raft.apply_to_current_term() || !kept(GroupRule::LeadersServeTheirTerm))
+            && (self.raw.raft.apply_to_current_term() || !enabled(GroupRule::LeadersServeTheirTerm))
     }
 
-    /// What this replica knows of the group's time: what it was at a moment of the monotonic clock.
-    /// As long as it does not, it asks those that it leads.
-    pub fn note_time(&mut self, time: Option<(Millis, u64)>) {
-        self.hearsay.note(time);
+    /// Records this replica's reading of the group's clock, as a pair of group time and monotonic
+    /// time in ms. A leader without a reading requests one from its followers.
+    pub fn set_clock_reading(&mut self, time: Option<(Millis, u64)>) {
+        self.clock_reports.set_local(time);
     }
 
-    /// What they have answered since it leads.
-    pub fn time_told(&self) -> TimeTold {
+    /// Returns the outcome of the clock readings that voters have reported since this replica
+    /// became leader.
+    pub fn reported_time(&self) -> ReportedTime {
         let members = self.latest_members();
         let others = self.progress().into_iter().map(|one| one.id);
         let others = others.filter(|id| *id != self.id && members.votes(*id));
-        self.hearsay.comes_to(others, self.ticks.count(), self.election_ticks)
+        self.clock_reports.outcome(others, self.ticks.count(), self.election_ticks)
     }
 
-    /// Whether reads that came before the clocks said `now` may be answered from what is applied.
+    /// Returns whether reads that arrived before `now` may be served from the applied state.
     pub fn holds_lease(&self, now: Now) -> bool {
         now.mono < self.lease_until(now) && self.is_serving()
     }
 
-    /// When the lease ends, in ms of the monotonic clock, as far as can be told at `now`; 0: there
-    /// is none.
+    /// Returns the lease's expiry in ms of the monotonic clock, or 0 if there is no lease. The
+    /// clock drift check uses `now`.
     pub fn lease_until(&self, now: Now) -> u64 {
         self.lease.until(now)
     }
 
-    /// Asks a majority at `now` whether this replica still leads. Reads that came before may be
-    /// answered once [`Output::confirmed`] reaches the ticket; a lease runs from the asking, unless
-    /// leadership was handed over in this term. No ticket: it does not lead or not serve yet.
+    /// Starts a ReadIndex request, in which a quorum confirms that this replica is still the
+    /// leader. Returns a ticket, or `None` if this replica is not a serving leader.
     ///
-    /// Cheap to call often: while one confirmation is under way, the next is sent after it.
-    pub fn confirm(&mut self, now: Now) -> Option<Confirmation> {
-        self.pass(now);
+    /// Reads that arrived before `now` may be served once [`Output::confirmed`] reaches the ticket.
+    /// A confirmed request also renews the lease, counted from when the request was sent, unless
+    /// leadership was handed over in this term.
+    ///
+    /// Frequent calls are cheap: calls made while a request is in flight share the next request.
+    pub fn request_read_index(&mut self, now: Now) -> Option<ReadIndexTicket> {
+        self.advance_clock(now);
         if !self.is_serving() {
             return None;
         }
-        let (ticket, now) = self.lease.ask(self.now);
+        let (ticket, now) = self.lease.request(self.now);
         if now {
-            self.ask(ticket);
+            self.send_read_index(ticket);
         }
         Some(ticket)
     }
 
-    fn ask_again(&mut self) -> bool {
-        let ticket = self.lease.ask_again(self.now);
+    fn send_deferred_read_index(&mut self) -> bool {
+        let ticket = self.lease.take_deferred(self.now);
         if let Some(ticket) = ticket {
-            self.ask(ticket);
+            self.send_read_index(ticket);
         }
         ticket.is_some()
     }
 
-    fn ask(&mut self, ticket: Confirmation) {
+    fn send_read_index(&mut self, ticket: ReadIndexTicket) {
         self.raw.read_index(ticket.0.to_le_bytes().to_vec());
-        self.settle();
+        self.after_raft_call();
     }
 
-    /// Entries up to `to` are in a durable snapshot of so many bytes. The newest of them stay in
-    /// memory, up to the bytes that the setup says. Where no replica is known to lack them, no more
-    /// stay than the snapshot has bytes: a small partition takes little memory.
+    /// Evicts entries up to `to`, which a durable snapshot of `snapshot_bytes` bytes covers.
+    ///
+    /// The newest entries stay in memory, up to the configured `retain_bytes`. If no replica is
+    /// known to lack them, they are also limited to the snapshot's size, so that a small partition
+    /// uses little memory.
     pub fn compact(&mut self, to: u64, snapshot_bytes: u64) {
         let to = to.min(self.applied_index());
-        self.keep(to, self.retain_bytes);
-        self.keep(to.min(self.known_everywhere()), self.retain_bytes.min(snapshot_bytes));
+        self.evict_up_to(to, self.retain_bytes);
+        self.evict_up_to(to.min(self.min_match_index()), self.retain_bytes.min(snapshot_bytes));
     }
 
-    /// The last entry that no replica is known to lack.
-    fn known_everywhere(&self) -> u64 {
+    /// Returns the lowest match index of all replicas, or `u64::MAX` if this replica is not the
+    /// leader.
+    fn min_match_index(&self) -> u64 {
         let leads = self.raw.raft.state == StateRole::Leader;
         let matched = self.raw.raft.prs().iter().map(|(_, progress)| progress.matched);
         if leads { matched.min().unwrap_or(0) } else { u64::MAX }
     }
 
-    /// Lets go of the oldest entries up to `to`, but for the newest that weigh `retain` bytes. The
-    /// raft crate still looks at what it does not know to be applied.
-    fn keep(&mut self, to: u64, retain: u64) {
+    /// Evicts the oldest entries up to `to` until at most `retain` bytes remain. Entries beyond the
+    /// raft crate's applied index stay, because the crate still reads them.
+    fn evict_up_to(&mut self, to: u64, retain: u64) {
         let to = to.min(self.raw.raft.raft_log.applied);
         self.raw.mut_store().compact(to, retain);
     }
 
-    /// What a snapshot of the state as applied now says about itself. `None` before anything is
-    /// applied, and while a snapshot is being installed.
+    /// Returns the metadata for a snapshot of the currently applied state. Returns `None` before
+    /// the first entry is applied, and while a snapshot is being installed.
     pub fn snapshot_meta(&self) -> Option<SnapshotMeta> {
         let index = self.applied_index();
         let term = self.raw.store().term_at(index).filter(|term| *term > 0)?;
         Some(SnapshotMeta { index, term, members: self.members.clone() })
     }
 
-    /// From now on, replicas that lack entries are given this snapshot. `token` is the caller's name
-    /// for it.
+    /// Sets the snapshot to send to replicas whose next entries are no longer available. `token` is
+    /// the caller's identifier for the snapshot.
     pub fn offer_snapshot(&mut self, meta: SnapshotMeta, token: Bytes) {
         self.raw.mut_store().offer(meta, token);
     }
 
-    /// The snapshot on offer is gone.
+    /// Withdraws the offered snapshot.
     pub fn withdraw_snapshot(&mut self) {
         self.raw.mut_store().withdraw();
     }
 
-    /// A snapshot has reached its replica, with the message that goes with it, or will not.
+    /// Reports the result of a snapshot transfer. `arrived` means that both the data and its
+    /// message reached the replica.
     pub fn report_snapshot(&mut self, to: ReplicaId, arrived: bool) {
         let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.raw.report_snapshot(to.0, status);
-        self.settle();
+        self.after_raft_call();
     }
 
-    /// The link to this replica broke: what was sent may be lost.
+    /// Reports that the connection to `to` broke, so messages in flight may be lost.
     pub fn unreachable(&mut self, to: ReplicaId) {
         self.raw.report_unreachable(to.0);
-        self.settle();
+        self.after_raft_call();
     }
 
-    /// The configuration in force.
+    /// Returns the latest committed configuration.
     pub fn members(&self) -> &Members {
         self.latest_members()
     }
 
-    /// How far the members are, by id; nothing where this replica does not lead.
+    /// Returns each member's progress, ordered by id. The list is empty unless this replica is the
+    /// leader.
     pub fn progress(&self) -> Vec<Progress> {
         if self.raw.raft.state != StateRole::Leader {
             return Vec::new();
@@ -431,21 +477,21 @@ impl Group {
         self.members_ahead.back().map_or(&self.members, |(_, members)| members)
     }
 
-    fn pass(&mut self, now: Now) {
+    fn advance_clock(&mut self, now: Now) {
         self.now = Now { wall: now.wall, mono: self.now.mono.max(now.mono) };
     }
 
-    /// To be called after every call into the raft crate: puts our election timeout in place of the
-    /// crate's, and ends what belonged to another term or role.
-    fn settle(&mut self) {
+    /// Overrides the raft crate's election timeout with ours, and resets per-term state if the term
+    /// or role has changed. Must follow every call into the raft crate.
+    fn after_raft_call(&mut self) {
         let raft = &mut self.raw.raft;
-        let standing = (raft.term, raft.state);
-        raft.set_randomized_election_timeout(self.timeouts.at(standing));
-        if standing != self.standing {
-            self.standing = standing;
+        let term_and_role = (raft.term, raft.state);
+        raft.set_randomized_election_timeout(self.timeouts.at(term_and_role));
+        if term_and_role != self.term_and_role {
+            self.term_and_role = term_and_role;
             self.lease.reset();
             self.fetches = Fetches::default();
-            self.hearsay.reset(self.ticks.count());
+            self.clock_reports.reset(self.ticks.count());
         }
     }
 }

@@ -1,41 +1,43 @@
-//! The part of a group's log that is in memory, and how an entry looks on disk.
+//! The in-memory part of a group's log, and the on-disk format of an entry.
 //!
-//! The log is contiguous: it begins after a base, whose index and term are remembered so that
-//! appends can be matched against it, and grows at its end. The tail that followers may still
-//! need is kept by bytes, not by entries: a thousand entries are nothing when they are small and a
-//! flood when they are not.
+//! The in-memory log is contiguous and starts after a *base* entry, whose index and term are kept
+//! so that appends can be matched against it. The tail retained for followers is limited by bytes
+//! rather than by count, because entry sizes vary widely.
 //!
-//! On disk an entry is a [`LogHead`] and its data. The head names the term of the entry before: a
-//! chain. When a snapshot replaced a diverging log, the remains of that log may still be found
-//! behind the snapshot after a crash, and index and term alone cannot tell them from entries that
-//! belong there. The chain can: the remains do not follow from the snapshot's last term.
+//! On disk, an entry is a [`EntryHeader`] followed by its data. The header includes the previous
+//! entry's term, which chains the entries together.
+//!
+//! The chain matters after a snapshot has replaced a diverged log. A crash can leave stale entries
+//! of that log beyond the snapshot's index, and their own index and term do not identify them as
+//! stale. Recovery detects them because they do not chain to the snapshot's last term.
 
-use super::rules::{GroupRule, kept};
-use super::{Incoming, Logged, Members, SnapshotMeta};
+use super::rules::{GroupRule, enabled};
+use super::{IncomingSnapshot, LoggedEntry, Members, SnapshotMeta};
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
 
-/// What an entry costs in memory beside its data, for the bounds in bytes.
+/// The memory overhead per entry in bytes, counted towards the size limits.
 const ENTRY_OVERHEAD: u64 = 48;
 
-/// The bytes of a [`LogHead`]: kind, term, term of the entry before.
-pub(crate) const HEAD_BYTES: usize = 17;
+/// The size of a [`EntryHeader`]: the kind (1 byte), the term (8) and the previous entry's term (8).
+pub(crate) const HEADER_BYTES: usize = 17;
 
-/// An entry's head on disk.
-pub type LogHead = [u8; HEAD_BYTES];
+/// An entry's on-disk header.
+pub type EntryHeader = [u8; HEADER_BYTES];
 
-/// The first byte of a head. Written to disk: never renumber.
+/// The entry kind, stored in the header's first byte. Never renumber the kinds: they are on disk.
 const KIND_NORMAL: u8 = 0;
 const KIND_MEMBERS: u8 = 1;
-/// A change of members that an operator forced: it counts as committed, and so does all before it.
+/// A membership change forced by an operator. Recovery treats it and all earlier entries as
+/// committed.
 const KIND_FORCED: u8 = 2;
 
-/// The head of `entry`, when the entry before it is of term `before`.
-pub(crate) fn head(entry: &Entry, before: u64) -> LogHead {
-    let mut head = [0; HEAD_BYTES];
+/// Encodes the header of `entry`. `before` is the previous entry's term.
+pub(crate) fn head(entry: &Entry, before: u64) -> EntryHeader {
+    let mut head = [0; HEADER_BYTES];
     head[0] = match entry.entry_type {
         EntryType::EntryNormal => KIND_NORMAL,
         EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => KIND_MEMBERS,
@@ -45,14 +47,14 @@ pub(crate) fn head(entry: &Entry, before: u64) -> LogHead {
     head
 }
 
-/// The same for a change of members that is forced.
-pub(crate) fn forced_head(entry: &Entry, before: u64) -> LogHead {
+/// Encodes the header of a forced membership change.
+pub(crate) fn forced_head(entry: &Entry, before: u64) -> EntryHeader {
     let mut head = head(entry, before);
     head[0] = KIND_FORCED;
     head
 }
 
-/// The entry that was logged as `payload` (head and data), and the term of the entry before it.
+/// Decodes `payload` (header and data). Returns the entry and the previous entry's term.
 pub(crate) fn read_entry(index: u64, payload: &Bytes) -> Result<(Entry, u64), String> {
     let number = |at: usize| -> Option<u64> {
         Some(u64::from_le_bytes(payload.get(at..at + 8)?.try_into().ok()?))
@@ -65,7 +67,7 @@ pub(crate) fn read_entry(index: u64, payload: &Bytes) -> Result<(Entry, u64), St
         KIND_MEMBERS | KIND_FORCED => EntryType::EntryConfChangeV2,
         other => return Err(format!("entry {index} is logged with the unknown kind {other}")),
     };
-    let data = payload.slice(HEAD_BYTES..);
+    let data = payload.slice(HEADER_BYTES..);
     let entry = Entry { entry_type, index, term, data, ..Entry::default() };
     if term == 0 || before > term {
         return Err(format!("entry {index} is logged with term {term} after term {before}"));
@@ -73,44 +75,45 @@ pub(crate) fn read_entry(index: u64, payload: &Bytes) -> Result<(Entry, u64), St
     Ok((entry, before))
 }
 
-/// A snapshot to give to followers whose next entries are gone.
+/// The snapshot to send to followers whose next entries are no longer available.
 #[derive(Clone)]
 struct Offer {
     meta: SnapshotMeta,
     token: Bytes,
 }
 
-/// A group's log in memory: what the raft crate reads.
+/// A group's in-memory log, which is the raft crate's `Storage`.
 #[derive(Clone)]
 pub(crate) struct Log {
     state: HardState,
-    /// The configuration to start from; later ones live in the raft crate.
+    /// The configuration at startup. The raft crate tracks later ones.
     members: Members,
-    /// The index and term right before the first entry.
+    /// The index and term of the entry before the first one in memory.
     base: (u64, u64),
     entries: VecDeque<Entry>,
-    /// What `entries` weigh, by [`weight`].
+    /// The total [`entry_size`] of `entries`, in bytes.
     bytes: u64,
-    /// What all entries weighed that have left memory.
+    /// The total size of all entries evicted so far, in bytes.
     compacted_bytes: u64,
-    /// Entries up to this one cannot be fetched from the disk.
+    /// The index at or below which entries cannot be fetched from disk.
     floor: u64,
-    /// Whether the raft crate gets a snapshot when it asks: it asks as soon as memory lacks an entry.
+    /// Whether to answer the raft crate's snapshot requests. Normally false, because the crate
+    /// requests a snapshot as soon as an entry is missing from memory.
     gives_snapshots: bool,
-    /// The last forced change that was found on disk, or 0.
+    /// The index of the last forced membership change found on disk, or 0.
     forced: u64,
     offer: Option<Offer>,
-    /// The replicas that asked for a snapshot and got none. The raft crate asks through a shared
-    /// reference.
+    /// The replicas that needed a snapshot when no usable one was offered. A `RefCell`, because the
+    /// raft crate requests snapshots through a shared reference.
     wanted: RefCell<BTreeSet<u64>>,
 }
 
-fn weight(entry: &Entry) -> u64 {
+fn entry_size(entry: &Entry) -> u64 {
     entry.data.len() as u64 + ENTRY_OVERHEAD
 }
 
 impl Log {
-    /// A log of nothing.
+    /// Creates an empty log.
     pub(crate) fn new(members: Members) -> Log {
         Log {
             state: HardState::default(),
@@ -127,11 +130,12 @@ impl Log {
         }
     }
 
-    /// The log as it was on disk: behind `snapshot` the longest chain of `entries`, a later entry
-    /// of an index replacing an earlier one and all that followed it.
+    /// Rebuilds the log from `snapshot` and the longest chain of `entries` that continues it. A
+    /// later write to an index replaces the earlier entry and all its successors.
     ///
-    /// Entries that do not follow are left out: they were replaced by the snapshot or never
-    /// acknowledged. The index from which on they were left out is the second result.
+    /// Entries that do not fit the chain are dropped: the snapshot replaced them, or they were
+    /// never acknowledged. The second result is the first dropped index, if it lies beyond the
+    /// recovered log.
     pub(crate) fn recover(
         members: Members,
         snapshot: Option<&SnapshotMeta>,
@@ -143,23 +147,25 @@ impl Log {
             log.members = meta.members.clone();
         }
         log.base = floor;
-        log.distrust(floor.0);
-        let mut left_out = None;
+        log.forbid_fetch_up_to(floor.0);
+        let mut first_dropped = None;
         for (index, payload) in entries {
             let (entry, before) = read_entry(*index, payload)?;
             let begins = log.entries.is_empty();
             if begins && *index <= floor.0 {
-                // Entries from before the snapshot serve slow followers, if they lead up to it.
+                // Keep entries from before the snapshot for slow followers, provided that they
+                // chain up to it.
                 log.base = (*index - 1, before);
             }
             if *index <= log.base.0 || !log.is_followed_by(*index, before) {
-                left_out = Some(left_out.map_or(*index, |first: u64| first.min(*index)));
+                first_dropped = Some(first_dropped.map_or(*index, |first: u64| first.min(*index)));
                 continue;
             }
             log.push(entry);
         }
         if log.term_at(floor.0) != Some(floor.1) {
-            // They do not lead up to the snapshot; what follows it was chained to them.
+            // The entries do not chain up to the snapshot. Rebuild the log from the snapshot,
+            // because the later entries were matched against the wrong chain.
             log.reset(floor.0, floor.1);
             for (index, payload) in entries.iter().filter(|(index, _)| *index > floor.0) {
                 let (entry, before) = read_entry(*index, payload)?;
@@ -168,76 +174,79 @@ impl Log {
                 }
             }
         }
-        let left_out = left_out.filter(|first| *first > log.last());
+        let first_dropped = first_dropped.filter(|first| *first > log.last());
         let forced = entries.iter().filter(|(_, payload)| payload.first() == Some(&KIND_FORCED));
         log.forced = forced.map(|(index, _)| *index).max().unwrap_or(0).min(log.last());
-        Ok((log, left_out))
+        Ok((log, first_dropped))
     }
 
-    /// Whether an entry at `index`, after one of term `before`, has its place here.
+    /// Returns whether the log's entry at `index - 1` has the term `before`, so that an entry at
+    /// `index` fits the chain.
     fn is_followed_by(&self, index: u64, before: u64) -> bool {
         let known = self.term_at(index - 1);
-        known == Some(before) || (known.is_some() && !kept(GroupRule::EntriesAreChained))
+        known == Some(before) || (known.is_some() && !enabled(GroupRule::EntriesAreChained))
     }
 
-    /// Sets term, vote and commit index as read from disk.
+    /// Sets the term, vote and commit index.
     pub(crate) fn set_state(&mut self, state: HardState) {
         self.state = state;
     }
 
-    /// Whether term or vote are others than those set last.
+    /// Returns whether the term or vote in `state` differs from the stored one.
     pub(crate) fn state_differs(&self, state: &HardState) -> bool {
         (self.state.term, self.state.vote) != (state.term, state.vote)
     }
 
-    /// The configuration that the log starts from.
+    /// Returns the configuration at startup.
     pub(crate) fn members(&self) -> &Members {
         &self.members
     }
 
-    /// The index of the last entry, or of the base.
+    /// Returns the index of the last entry, or the base index if the log is empty.
     pub(crate) fn last(&self) -> u64 {
         self.base.0 + self.entries.len() as u64
     }
 
-    /// The index right before the first entry in memory.
+    /// Returns the index before the first entry in memory.
     pub(crate) fn base(&self) -> u64 {
         self.base.0
     }
 
-    /// The last entry that is known not to be had from the disk.
+    /// Returns the index at or below which entries cannot be fetched from disk.
     pub(crate) fn floor(&self) -> u64 {
         self.floor
     }
 
-    /// The disk does not have this entry any more.
+    /// Records that entries up to `index` can no longer be fetched from disk.
     pub(crate) fn raise_floor(&mut self, index: u64) {
         self.floor = self.floor.max(index);
     }
 
-    /// The log goes on from a snapshot of this entry, which may have replaced what the disk has.
-    fn distrust(&mut self, index: u64) {
-        if kept(GroupRule::RemainsAreNotFetched) {
+    /// Forbids fetching entries up to a snapshot's `index`, because the snapshot may have replaced
+    /// the entries on disk.
+    fn forbid_fetch_up_to(&mut self, index: u64) {
+        if enabled(GroupRule::StaleEntriesAreNotFetched) {
             self.raise_floor(index);
         }
     }
 
-    /// The bytes of all entries that have left memory.
+    /// Returns the total size of all entries evicted so far, in bytes.
     pub(crate) fn compacted_bytes(&self) -> u64 {
         self.compacted_bytes
     }
 
-    /// The entry up to which everything counts as committed because an operator said so.
+    /// Returns the index of the last forced membership change, or 0. All entries up to it count as
+    /// committed.
     pub(crate) fn forced(&self) -> u64 {
         self.forced
     }
 
-    /// The bytes that the entries in memory take.
+    /// Returns the size of the entries in memory, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The term of the entry at `index`, the base included.
+    /// Returns the term at `index`, if that entry is in memory or is the base.
     pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
         if index == self.base.0 {
             return Some(self.base.1);
@@ -246,37 +255,37 @@ impl Log {
         self.entries.get(usize::try_from(at).ok()?).map(|entry| entry.term)
     }
 
-    /// The entries from `index` on.
+    /// Returns the in-memory entries from `index` onwards.
     pub(crate) fn since(&self, index: u64) -> impl Iterator<Item = &Entry> {
         let at = index.saturating_sub(self.base.0 + 1);
         self.entries.iter().skip(usize::try_from(at).unwrap_or(usize::MAX))
     }
 
-    /// Appends what the raft crate wants stored, and says how each entry is logged.
-    pub(crate) fn append(&mut self, entries: Vec<Entry>, logged: &mut Vec<Logged>) {
+    /// Appends `entries`, and pushes their on-disk form to `logged`.
+    pub(crate) fn append(&mut self, entries: Vec<Entry>, logged: &mut Vec<LoggedEntry>) {
         for entry in entries {
             let before = self.term_at(entry.index - 1);
             assert!(before.is_some(), "entry {} follows {}", entry.index, self.last());
             let head = head(&entry, before.unwrap_or_default());
-            logged.push(Logged { index: entry.index, head, data: entry.data.clone() });
+            logged.push(LoggedEntry { index: entry.index, head, data: entry.data.clone() });
             self.push(entry);
         }
     }
 
-    /// Puts one entry in its place; what was there and behind goes.
+    /// Appends `entry`, first truncating any entries at or after its index.
     fn push(&mut self, entry: Entry) {
         while self.last() >= entry.index {
             let Some(gone) = self.entries.pop_back() else { break };
-            self.bytes -= weight(&gone);
+            self.bytes -= entry_size(&gone);
         }
-        self.bytes += weight(&entry);
+        self.bytes += entry_size(&entry);
         self.entries.push_back(entry);
     }
 
-    /// Starts anew behind a snapshot.
-    pub(crate) fn restore(&mut self, snapshot: &Incoming) {
+    /// Resets the log to start after `snapshot`.
+    pub(crate) fn restore(&mut self, snapshot: &IncomingSnapshot) {
         self.reset(snapshot.meta.index, snapshot.meta.term);
-        self.distrust(snapshot.meta.index);
+        self.forbid_fetch_up_to(snapshot.meta.index);
         self.offer = None;
     }
 
@@ -286,37 +295,37 @@ impl Log {
         self.base = (index, term);
     }
 
-    /// Lets go of the oldest entries up to `to` until the rest weighs at most `retain` bytes.
+    /// Evicts the oldest entries up to `to` until at most `retain` bytes remain.
     pub(crate) fn compact(&mut self, to: u64, retain: u64) {
         while self.base.0 < to && self.bytes > retain {
             let Some(gone) = self.entries.pop_front() else { break };
-            self.bytes -= weight(&gone);
-            self.compacted_bytes += weight(&gone);
+            self.bytes -= entry_size(&gone);
+            self.compacted_bytes += entry_size(&gone);
             self.base = (gone.index, gone.term);
         }
     }
 
-    /// From now on followers that lack entries get this snapshot.
+    /// Sets the snapshot to send to followers whose next entries are no longer available.
     pub(crate) fn offer(&mut self, meta: SnapshotMeta, token: Bytes) {
         self.offer = Some(Offer { meta, token });
     }
 
-    /// Whether the raft crate gets the snapshot on offer from now on.
+    /// Sets whether the raft crate's snapshot requests are answered with the offered snapshot.
     pub(crate) fn give_snapshots(&mut self, gives: bool) {
         self.gives_snapshots = gives;
     }
 
-    /// No snapshot is on offer any more.
+    /// Withdraws the offered snapshot.
     pub(crate) fn withdraw(&mut self) {
         self.offer = None;
     }
 
-    /// Whether [`Log::take_wanted`] has anything to tell.
+    /// Returns whether [`Log::take_wanted`] would return any replica.
     pub(crate) fn has_wanted(&self) -> bool {
         !self.wanted.borrow().is_empty()
     }
 
-    /// The replicas that asked for a snapshot in vain since the last call.
+    /// Returns and clears the replicas that needed a snapshot when no usable one was offered.
     pub(crate) fn take_wanted(&mut self) -> BTreeSet<u64> {
         std::mem::take(self.wanted.get_mut())
     }
@@ -344,7 +353,7 @@ impl Storage for Log {
         let mut size = 0;
         let fits = |entry: &&Entry| {
             let first = size == 0;
-            size += weight(entry);
+            size += entry_size(entry);
             first || size <= most
         };
         let count = usize::try_from(high - low).unwrap_or(usize::MAX);
@@ -371,7 +380,8 @@ impl Storage for Log {
         if !self.gives_snapshots {
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
-        // A snapshot that the log no longer continues would be followed by the next one.
+        // A snapshot below the floor is useless: the log cannot continue from it, so the follower
+        // would need another snapshot.
         let usable =
             |offer: &&Offer| offer.meta.index >= request_index && offer.meta.index >= self.floor;
         let Some(offer) = self.offer.as_ref().filter(usable) else {

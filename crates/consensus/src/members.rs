@@ -1,4 +1,4 @@
-//! The members of a group: replicas by id, voters and learners.
+//! Group membership: configurations of voters and learners, and the changes between them.
 
 use quorate_base::ids::{NodeId, ReplicaId};
 use raft::eraftpb::{
@@ -6,20 +6,20 @@ use raft::eraftpb::{
 };
 use serde::{Deserialize, Serialize};
 
-/// A group's configuration. The lists are sorted, and no learner votes.
+/// A group's configuration. The lists are sorted, and no replica is both a voter and a learner.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    /// The replicas that elect and acknowledge.
+    /// The replicas that count towards election and commit quorums.
     pub voters: Vec<ReplicaId>,
-    /// The replicas that only follow.
+    /// The replicas that receive the log but do not vote.
     pub learners: Vec<ReplicaId>,
-    /// While the configuration is joint, the voters before it: a majority of them is needed as
-    /// well. Empty otherwise.
+    /// The previous voters during a joint configuration, in which a quorum needs a majority of both
+    /// lists. Empty otherwise.
     pub outgoing: Vec<ReplicaId>,
 }
 
 impl Members {
-    /// A group of these voters.
+    /// Creates a configuration with the given voters and no learners.
     pub fn of(voters: impl IntoIterator<Item = ReplicaId>) -> Members {
         let mut voters: Vec<ReplicaId> = voters.into_iter().collect();
         voters.sort_unstable();
@@ -27,22 +27,22 @@ impl Members {
         Members { voters, learners: Vec::new(), outgoing: Vec::new() }
     }
 
-    /// Whether two lists of voters have to agree.
+    /// Returns whether this is a joint configuration.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// Whether one replica decides alone.
-    pub fn is_sole(&self) -> bool {
+    /// Returns whether a single replica is a quorum.
+    pub fn is_single_voter(&self) -> bool {
         self.voters.len() == 1 && !self.is_joint()
     }
 
-    /// Whether the same majorities decide here as there.
-    pub(super) fn votes_like(&self, other: &Members) -> bool {
+    /// Returns whether both configurations have the same voters and outgoing voters.
+    pub(super) fn has_same_voters(&self, other: &Members) -> bool {
         (&self.voters, &self.outgoing) == (&other.voters, &other.outgoing)
     }
 
-    /// All of them, by id.
+    /// Returns all members, ordered by id.
     pub fn all(&self) -> Vec<ReplicaId> {
         let mut all = [&self.voters[..], &self.learners, &self.outgoing].concat();
         all.sort_unstable();
@@ -50,25 +50,26 @@ impl Members {
         all
     }
 
-    /// Whether the replica votes or learns here.
+    /// Returns whether the replica is a voter or a learner.
     pub fn contains(&self, id: ReplicaId) -> bool {
         self.votes(id) || self.learners.contains(&id)
     }
 
-    /// The replicas on a node, the latest one last: more than one while it comes back under another
-    /// id.
+    /// Returns the members on `node`, newest last. There are several while the node's replica is
+    /// being replaced.
     pub fn of_node(&self, node: NodeId) -> Vec<ReplicaId> {
         let mut all = self.all();
         all.retain(|id| id.node() == node);
         all
     }
 
-    /// Whether the replica votes here, if only until a joint configuration is left.
+    /// Returns whether the replica is a voter or an outgoing voter.
     pub fn votes(&self, id: ReplicaId) -> bool {
         self.voters.contains(&id) || self.outgoing.contains(&id)
     }
 
-    /// Appends the configuration as bytes: counted lists of ids, the last one only if it is joint.
+    /// Encodes the configuration as length-prefixed lists of ids. The outgoing list is written only
+    /// for a joint configuration.
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         let lists = [&self.voters, &self.learners, &self.outgoing];
         for list in &lists[..if self.is_joint() { 3 } else { 2 }] {
@@ -77,7 +78,8 @@ impl Members {
         }
     }
 
-    /// Reads all of what [`Members::write`] wrote.
+    /// Decodes the output of [`Members::write`]. Returns `None` if the bytes are malformed or have
+    /// trailing data.
     pub(super) fn read(bytes: &[u8]) -> Option<Members> {
         let (voters, rest) = read_list(bytes)?;
         let (learners, rest) = read_list(rest)?;
@@ -115,8 +117,8 @@ impl From<&Members> for ConfState {
 impl TryFrom<&ConfState> for Members {
     type Error = String;
 
-    /// Fails on what our changes never lead to: a group without voters, a replica named twice, a
-    /// voter that is to learn, a joint configuration that is left by itself.
+    /// Rejects configurations that our changes never produce: no voters, a duplicate replica, a
+    /// voter awaiting demotion, or a joint configuration with auto-leave.
     fn try_from(state: &ConfState) -> Result<Members, String> {
         if !state.learners_next.is_empty() || state.auto_leave {
             return Err("a joint configuration of another kind".into());
@@ -144,30 +146,32 @@ impl TryFrom<&ConfState> for Members {
     }
 }
 
-/// A change of members. Every majority before it shares a replica with every majority after it,
-/// with the next one proposed once it is applied: it moves one voter (Ongaro 2014, 4.1), or goes
-/// through a joint configuration, which leaders leave by themselves.
+/// A membership change.
+///
+/// Every quorum before the change overlaps every quorum after it, provided that each change is
+/// proposed only after the previous one is applied. A change either adds or removes a single voter
+/// (Ongaro 2014, 4.1), or uses a joint configuration, which the leader leaves automatically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberChange {
-    /// A replica begins to follow.
+    /// Adds a replica as a learner.
     AddLearner(ReplicaId),
-    /// A learner that has caught up begins to vote.
+    /// Promotes a learner that has caught up to voter.
     Promote(ReplicaId),
-    /// A replica leaves.
+    /// Removes a replica.
     Remove(ReplicaId),
-    /// A learner that has caught up votes in the place of another replica, which leaves.
+    /// Promotes a learner that has caught up and removes a voter, through a joint configuration.
     Replace {
-        /// The voter that leaves.
+        /// The voter to remove.
         old: ReplicaId,
-        /// The learner that votes.
+        /// The learner to promote.
         new: ReplicaId,
     },
 }
 
 impl MemberChange {
-    /// Whether the change means anything in this configuration.
-    pub(super) fn fits(self, members: &Members) -> bool {
-        // The raft crate would turn it into an entry that says nothing.
+    /// Returns whether the change is valid for `members`.
+    pub(super) fn is_valid_for(self, members: &Members) -> bool {
+        // The raft crate would replace the change with an empty entry.
         if members.is_joint() {
             return false;
         }
@@ -183,7 +187,7 @@ impl MemberChange {
         }
     }
 
-    /// The replica that leaves.
+    /// Returns the replica that the change removes, if any.
     pub(super) fn leaving(self) -> Option<ReplicaId> {
         match self {
             MemberChange::Remove(id) | MemberChange::Replace { old: id, .. } => Some(id),
@@ -210,7 +214,8 @@ impl From<MemberChange> for ConfChangeV2 {
             MemberChange::Replace { old, new } => {
                 all.mut_changes().push(one(ConfChangeType::RemoveNode, old));
                 all.mut_changes().push(one(ConfChangeType::AddNode, new));
-                // Left to itself, the raft crate leaves it only under the leader that entered it.
+                // With auto-leave, the raft crate leaves a joint configuration only under the
+                // leader that entered it.
                 all.set_transition(ConfChangeTransition::Explicit);
             }
         }
@@ -218,7 +223,8 @@ impl From<MemberChange> for ConfChangeV2 {
     }
 }
 
-/// Whether a logged change is one that [`MemberChange`] stands for, or leaves a joint configuration.
+/// Returns whether `change` has a supported form: a [`MemberChange`], a no-op, or the exit from a
+/// joint configuration.
 pub(super) fn is_known(change: &ConfChangeV2) -> bool {
     let transition = change.get_transition();
     match change.changes.len() {
@@ -228,10 +234,10 @@ pub(super) fn is_known(change: &ConfChangeV2) -> bool {
     }
 }
 
-/// A change that changes nothing.
-pub(super) fn no_change() -> ConfChangeV2 {
+/// Returns a no-op membership change.
+pub(super) fn noop_change() -> ConfChangeV2 {
     let mut change = ConfChangeV2::default();
-    // The raft crate takes the id 0 for a change that was decided against.
+    // The raft crate treats a change for id 0 as cancelled.
     change.mut_changes().push(ConfChangeSingle::default());
     change
 }

@@ -1,25 +1,25 @@
-//! What a group wants done.
+//! The work that a group hands to its caller.
 
-use super::{Change, Confirmation, LogHead, Members, ReplicaId};
+use super::{EntryHeader, LeadershipState, Members, ReadIndexTicket, ReplicaId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The bytes of a logged state: term and vote.
+/// The size of the encoded hard state (term and vote), in bytes.
 pub(crate) const STATE_BYTES: usize = 16;
 
-/// What a snapshot says about itself.
+/// A snapshot's metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotMeta {
-    /// The last entry it contains.
+    /// The index of the last entry that the snapshot includes.
     pub index: u64,
-    /// That entry's term.
+    /// The term of the entry at `index`.
     pub term: u64,
-    /// The configuration at that entry.
+    /// The configuration as of `index`.
     pub members: Members,
 }
 
 impl SnapshotMeta {
-    /// As bytes, for callers that keep it and need not understand it.
+    /// Encodes the metadata, so that callers can store it as opaque bytes.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         bytes.extend_from_slice(&self.index.to_le_bytes());
@@ -28,7 +28,7 @@ impl SnapshotMeta {
         bytes
     }
 
-    /// Reads what [`SnapshotMeta::to_bytes`] gave.
+    /// Decodes the output of [`SnapshotMeta::to_bytes`]. Returns `None` if the bytes are malformed.
     pub fn from_bytes(bytes: &[u8]) -> Option<SnapshotMeta> {
         let (index, rest) = bytes.split_first_chunk::<8>()?;
         let (term, rest) = rest.split_first_chunk::<8>()?;
@@ -38,117 +38,121 @@ impl SnapshotMeta {
     }
 }
 
-/// A message for a peer: its bytes go into [`Group::step`](super::Group::step) there.
+/// A message for another replica, which passes the bytes to [`Group::step`](super::Group::step).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
     /// The receiver.
     pub to: ReplicaId,
-    /// What it says.
+    /// The encoded message.
     pub bytes: Bytes,
 }
 
-/// What is to be made durable, and then told to [`Group::persisted`](super::Group::persisted): in the
-/// order given, and with one sync for as many as have come together.
+/// A batch of writes to make durable and then report to
+/// [`Group::persisted`](super::Group::persisted). Batches must be written in order. Several batches
+/// may share one sync.
 #[derive(Clone, Debug)]
 pub struct Persist {
-    /// Counts upwards, with gaps.
+    /// The batch's sequence number. Numbers increase, with gaps.
     pub number: u64,
-    /// The replica's whole state is replaced by this snapshot, its log starts anew behind it. The
-    /// bulk arrived before the message that led here: install it before anything that follows.
-    pub snapshot: Option<Incoming>,
-    /// Term and vote, when they changed.
+    /// A snapshot that replaces the replica's entire state; the log restarts after it. Its data has
+    /// already arrived. Install it before any write that follows.
+    pub snapshot: Option<IncomingSnapshot>,
+    /// The encoded term and vote, if either changed.
     pub state: Option<[u8; STATE_BYTES]>,
-    /// Entries. One whose index is in the log already replaces it and all that follow it.
-    pub entries: Vec<Logged>,
+    /// The entries to append. An entry whose index is already in the log replaces the existing
+    /// entry and all later ones.
+    pub entries: Vec<LoggedEntry>,
 }
 
-/// An entry as it is logged: the payload is `head` followed by `data`.
+/// An entry to write to disk. Its payload is `head` followed by `data`.
 #[derive(Clone, Debug)]
-pub struct Logged {
-    /// Its place in the log.
+pub struct LoggedEntry {
+    /// The log index.
     pub index: u64,
-    /// What consensus must know to take it back.
-    pub head: LogHead,
-    /// What was proposed.
+    /// The header that recovery needs to rebuild the entry.
+    pub head: EntryHeader,
+    /// The proposed data.
     pub data: Bytes,
 }
 
-/// Entries to read from the disk for a follower. Each fetch is answered once, by
-/// [`Group::fetched`](super::Group::fetched).
+/// A request to read entries from disk for a lagging follower. The caller must call
+/// [`Group::fetched`](super::Group::fetched) exactly once per request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Fetch {
     /// The follower.
     pub to: ReplicaId,
-    /// The term of the leader that asks.
+    /// The term of the requesting leader.
     pub term: u64,
-    /// The first entry.
+    /// The index of the first entry.
     pub low: u64,
-    /// The entry after the last one.
+    /// The end of the index range, exclusive.
     pub high: u64,
-    /// Reading stops after the entry that reaches so many bytes.
+    /// The size limit in bytes. Reading stops after the entry that reaches the limit.
     pub bytes_max: u64,
 }
 
 /// A snapshot that replaces a replica's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Incoming {
-    /// What it says about itself.
+pub struct IncomingSnapshot {
+    /// The snapshot's metadata.
     pub meta: SnapshotMeta,
-    /// Its name, given when it was offered.
+    /// The identifier under which the leader offered the snapshot.
     pub token: Bytes,
 }
 
 /// A snapshot to stream to a follower.
 #[derive(Clone, Debug)]
-pub struct Outgoing {
+pub struct OutgoingSnapshot {
     /// The follower.
     pub to: ReplicaId,
-    /// The index of the snapshot that was on offer.
+    /// The index of the offered snapshot.
     pub index: u64,
-    /// Its token.
+    /// The identifier under which the snapshot was offered.
     pub token: Bytes,
-    /// The message to step there once the bulk has arrived. If it never does,
-    /// [`Group::report_snapshot`](super::Group::report_snapshot) lets the group try again.
+    /// The message to step on the follower once the snapshot data has arrived. If the transfer
+    /// fails, call [`Group::report_snapshot`](super::Group::report_snapshot) so that the group
+    /// retries.
     pub message: Bytes,
 }
 
-/// An entry to apply.
+/// A committed entry to apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
-    /// Its place in the log.
+    /// The log index.
     pub index: u64,
-    /// The term of the leader that appended it.
+    /// The term of the leader that appended the entry.
     pub term: u64,
-    /// What was proposed; empty for the group's own entries, at which there is nothing to apply but
-    /// the index.
+    /// The proposed data. Empty for raft's internal entries, which only advance the applied index.
     pub data: Bytes,
 }
 
-/// What is to be done. Kept and cleared by the caller, so that its buffers are used again.
+/// The work that the caller must carry out. The caller clears and reuses this value to avoid
+/// allocations.
 #[derive(Debug, Default)]
 pub struct Output {
-    /// To send now, in this order for each receiver.
+    /// Messages to send now, in order for each receiver.
     pub messages: Vec<Envelope>,
-    /// To make durable.
+    /// Writes to make durable.
     pub persist: Vec<Persist>,
-    /// To read from the disk.
+    /// Entry ranges to read from disk.
     pub fetches: Vec<Fetch>,
-    /// To apply, in order.
+    /// Entries to apply, in order.
     pub committed: Vec<Committed>,
-    /// Reads that hold this ticket or an earlier one may be answered.
-    pub confirmed: Option<Confirmation>,
-    /// The leader, when that changed. Tickets of before are void.
-    pub changed: Option<Change>,
-    /// The configuration, when it changed.
+    /// The latest confirmed ReadIndex ticket. Reads with this ticket or an earlier one may be
+    /// served.
+    pub confirmed: Option<ReadIndexTicket>,
+    /// The new leadership state, if it changed. A change invalidates all earlier ReadIndex tickets.
+    pub changed: Option<LeadershipState>,
+    /// The new configuration, if it changed.
     pub members: Option<Members>,
     /// Snapshots to stream.
-    pub snapshots: Vec<Outgoing>,
-    /// Replicas that need a snapshot newer than the one on offer, if any was.
+    pub snapshots: Vec<OutgoingSnapshot>,
+    /// Replicas that need a snapshot, because none is offered or the offered one is too old.
     pub wants_snapshot: Vec<ReplicaId>,
 }
 
 impl Output {
-    /// Empties it, and keeps the buffers.
+    /// Clears the output but keeps its allocations.
     pub fn clear(&mut self) {
         self.messages.clear();
         self.persist.clear();
@@ -161,7 +165,7 @@ impl Output {
         self.wants_snapshot.clear();
     }
 
-    /// Whether there is nothing to do.
+    /// Returns whether there is no work to do.
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()
             && self.persist.is_empty()

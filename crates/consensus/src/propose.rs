@@ -1,7 +1,7 @@
-//! What a leader appends: entries, and changes of members, one at a time and each concluded.
+//! Proposals: ordinary entries, and membership changes, which are made one at a time.
 
 use super::members;
-use super::rules::{GroupRule, kept};
+use super::rules::{GroupRule, enabled};
 use super::{Group, MESSAGE_BYTES_MAX, MemberChange, Position, ReplicaId};
 use bytes::Bytes;
 use protobuf::Message as _;
@@ -9,16 +9,19 @@ use quorate_base::ids::NodeId;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType};
 use raft::{ProgressState, StateRole};
 
-/// The longest proposal: with its message around it, it still fits.
+/// The maximum size of a proposal in bytes, which leaves room for the enclosing message.
 pub(crate) const PROPOSAL_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2;
 
-/// A follower that lacks no more entries than these is about to have them.
+/// The maximum lag, in entries, at which a follower counts as keeping up.
 const KEEPS_UP_ENTRIES: u64 = 32;
 
 impl Group {
-    /// Appends `data` as one entry and says where, if this replica leads and serves. If it does not,
-    /// hands over, or has too much uncommitted, nothing happened and nothing will: a raft follower
-    /// would forward a proposal, and this replica would not learn what became of it.
+    /// Appends `data` as one entry and returns its position.
+    ///
+    /// Returns `None` if this replica is not a serving leader, is transferring leadership or has
+    /// too many uncommitted bytes, or if `data` is empty or too large. A rejected proposal never
+    /// takes effect. In particular, a follower does not forward it as raft normally would, because
+    /// it could not learn the outcome.
     pub fn propose(&mut self, data: Bytes) -> Option<Position> {
         if !self.is_serving() || data.is_empty() || data.len() > PROPOSAL_BYTES_MAX {
             return None;
@@ -35,9 +38,9 @@ impl Group {
         self.append(Entry::default())
     }
 
-    /// Tells the replica on a node what is committed, now and not with the next entry. False if the node
-    /// has none that keeps up.
-    pub fn tell_commit(&mut self, node: NodeId) -> bool {
+    /// Sends the commit index to the replica on `node` now, instead of with the next entry. Returns
+    /// `false` unless this replica leads and the node has exactly one replica, which is keeping up.
+    pub fn send_commit_index(&mut self, node: NodeId) -> bool {
         let raft = &mut self.raw.raft;
         let committed = raft.raft_log.committed;
         let mut replicas = raft.prs().iter().filter(|(id, _)| ReplicaId(**id).node() == node);
@@ -53,27 +56,31 @@ impl Group {
         keeps_up
     }
 
-    /// Proposes a change of members, as a serving leader with no other change under way. A leader
-    /// does not remove itself: it hands over first.
+    /// Proposes a membership change. Returns `None` unless this replica is a serving leader, the
+    /// change is valid and no other change is pending. A leader cannot remove itself; it must
+    /// transfer leadership first.
     pub fn change(&mut self, change: MemberChange) -> Option<Position> {
         let itself = change.leaving() == Some(self.id);
-        if itself || !self.may_change() || !change.fits(self.latest_members()) {
+        if itself || !self.may_change() || !change.is_valid_for(self.latest_members()) {
             return None;
         }
         self.append_change(Bytes::from(ConfChangeV2::from(change).write_to_bytes().ok()?))
     }
 
-    /// Concludes a change that is applied here, and tells whether there was one. The present leader
-    /// does that, for the proposer may be gone. A joint configuration is left. Where it was left,
-    /// or the voters changed otherwise, follows a change of nothing: all but the last change in a
-    /// log count as committed after a restart, so this one makes the other count.
-    pub(super) fn conclude(&mut self) -> bool {
+    /// Proposes the follow-up to an applied membership change, and returns whether it did. The
+    /// current leader does this, because the original proposer may have failed.
+    ///
+    /// If the configuration is joint, the follow-up leaves it. After that, or after any other
+    /// change of voters, the follow-up is a no-op change. Recovery treats every change except the
+    /// last as committed, so the no-op makes the voter change effective after a restart.
+    pub(super) fn finish_member_change(&mut self) -> bool {
         let is_joint = self.latest_members().is_joint();
-        let concludes = is_joint || self.is_open && kept(GroupRule::ChangesAreConcluded);
+        let concludes =
+            is_joint || self.needs_noop_change && enabled(GroupRule::NoopFollowsVoterChange);
         if !concludes || !self.may_change() {
             return false;
         }
-        let change = if is_joint { ConfChangeV2::default() } else { members::no_change() };
+        let change = if is_joint { ConfChangeV2::default() } else { members::noop_change() };
         let data = change.write_to_bytes().map(Bytes::from);
         data.is_ok_and(|data| self.append_change(data).is_some())
     }
@@ -93,14 +100,14 @@ impl Group {
         message.from = self.id.0;
         message.mut_entries().push(entry);
         let appended = self.raw.raft.step(message);
-        self.settle();
+        self.after_raft_call();
         appended.ok()?;
         let raft = &self.raw.raft;
         Some(Position { term: raft.term, index: raft.raft_log.last_index() })
     }
 
-    /// Has no more appends under way to a follower than the window's bytes, if all entries were as
-    /// long as the one to come.
+    /// Limits the in-flight appends per follower so that they fit in `window_bytes`, assuming that
+    /// every entry has `entry_bytes` bytes.
     fn fit_window(&mut self, entry_bytes: usize) {
         let fits = self.window_bytes / (entry_bytes as u64).max(1);
         let window = usize::try_from(fits).unwrap_or(usize::MAX).clamp(1, self.appends_max);

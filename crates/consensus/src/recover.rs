@@ -1,33 +1,34 @@
-//! A replica as its disk has it: what its log says of the group's members, which of its entries
-//! count as committed, and what it has promised.
+//! Recovery of a replica from disk: its membership, commit index, term, vote and follower lease.
 
 use super::bridge;
 use super::catch_up::Fetches;
-use super::lease::{Lease, Promise};
+use super::clock_reports::ClockReports;
+use super::lease::{FollowerLease, Lease};
 use super::log::Log;
-use super::pace::Ticks;
-use super::rules::{GroupRule, kept};
-use super::time::Hearsay;
-use super::{Change, Group, Members, Recovered, Role, STATE_BYTES, Setup};
+use super::rules::{GroupRule, enabled};
+use super::timers::Ticks;
+use super::{Group, GroupConfig, LeadershipState, Members, Recovered, Role, STATE_BYTES};
 use quorate_base::ids::Now;
 use raft::RawNode;
 use raft::eraftpb::{EntryType, HardState};
 use std::collections::VecDeque;
 
 impl Group {
-    /// The replica as its disk has it, at `mono` (ms of the node's monotonic clock).
+    /// Creates a replica from its recovered state. `mono` is the node's monotonic time in ms.
     ///
-    /// Fails on what no log of a replica looks like; that is for the operator.
-    pub fn new(setup: &Setup, recovered: Recovered, mono: u64) -> Result<Group, String> {
+    /// Fails if the settings are invalid or the recovered state is corrupt. Either needs an
+    /// operator.
+    pub fn new(setup: &GroupConfig, recovered: Recovered, mono: u64) -> Result<Group, String> {
         Group::recover(setup, recovered, mono, false)
     }
 
-    /// The same; `all_counts` takes everything in the log for committed.
+    /// Creates a replica from its recovered state. If `all_committed` is set, every entry in the log
+    /// is treated as committed.
     pub(super) fn recover(
-        setup: &Setup,
+        setup: &GroupConfig,
         recovered: Recovered,
         mono: u64,
-        all_counts: bool,
+        all_committed: bool,
     ) -> Result<Group, String> {
         if setup.election_ticks < 4 || setup.tick_ms == 0 {
             return Err("an election timeout is at least 4 ticks, and a tick 1 ms".into());
@@ -41,12 +42,12 @@ impl Group {
         }
         let applied = snapshot.map_or(0, |meta| meta.index);
         let changes = changes_of_members(&log, applied);
-        let committed = if all_counts { log.last() } else { changes.known_committed };
+        let committed = if all_committed { log.last() } else { changes.known_committed };
         log.set_state(read_state(&recovered, &log, committed.max(applied))?);
         log.compact(applied, setup.retain_bytes);
         let members = log.members().clone();
-        // A sole voter that was never anything else has made no promise.
-        let alone = members.is_sole() && members.votes(setup.id) && !changes.any;
+        // A single voter with no membership change in its log cannot have had a follower lease.
+        let alone = members.is_single_voter() && members.votes(setup.id) && !changes.any;
 
         let raw = RawNode::new(&setup.config(applied), log, &bridge::logger())
             .map_err(|e| format!("replica {}: {e}", setup.id))?;
@@ -54,7 +55,7 @@ impl Group {
             id: setup.id,
             ticks: Ticks::new(setup.tick_ms, mono),
             timeouts: setup.timeouts(),
-            promise: Promise::new(setup.promise_ms()),
+            follower_lease: FollowerLease::new(setup.follower_lease_ms()),
             lease: Lease::new(setup.lease_ms(), setup.lease_drift_ms()),
             retain_bytes: setup.retain_bytes,
             election_ticks: setup.election_ticks,
@@ -63,65 +64,71 @@ impl Group {
             window: setup.appends_max,
             unsynced_bytes_max: setup.unsynced_bytes_max,
             unsynced_bytes: 0,
-            brought_out: applied,
-            brought_out_by_raft: applied,
+            emitted_index: applied,
+            raft_emitted_index: applied,
             applied,
-            yields: false,
+            stall_transfer_attempted: false,
             now: Now { mono, ..Now::default() },
             held: VecDeque::new(),
             fetches: Fetches::default(),
             released: Vec::new(),
             members,
             members_ahead: VecDeque::new(),
-            is_open: false,
-            standing: (raw.raft.term, raw.raft.state),
-            hearsay: Hearsay::default(),
-            told: Change { role: Role::Follower, term: raw.raft.term, leader: None },
+            needs_noop_change: false,
+            term_and_role: (raw.raft.term, raw.raft.state),
+            clock_reports: ClockReports::default(),
+            reported_leadership: LeadershipState {
+                role: Role::Follower,
+                term: raw.raft.term,
+                leader: None,
+            },
             raw,
         };
-        if restarts && !alone && kept(GroupRule::RestartedVotersKeepPromises) {
-            group.promise.renew(mono);
+        if restarts && !alone && enabled(GroupRule::RestartRenewsFollowerLease) {
+            group.follower_lease.renew(mono);
         }
-        group.settle();
+        group.after_raft_call();
         Ok(group)
     }
 
-    /// Goes on under the id of `setup`, with the log as it is. For a replica that may have lost the
-    /// end of its log and has said nothing since: what it acknowledged binds its old name, and the
-    /// new one, a stranger to the group, is bound by nothing. What is left of the log are entries
-    /// that the group appended, so the leader finds the place up to which they agree as it does for
-    /// any follower.
+    /// Switches to the replica id in `setup`, keeping the log.
     ///
-    /// Fails where raft would not begin with what is there; nothing has changed then.
-    pub fn rename(&mut self, setup: &Setup) -> Result<(), String> {
+    /// This is for a replica that may have lost the tail of its log and has sent no message since.
+    /// Its earlier acknowledgements belong to the old id; the new id is unknown to the group and
+    /// has no obligations. The remaining entries were all appended by the group, so the leader
+    /// finds the matching prefix as for any follower.
+    ///
+    /// Fails without changing anything if the raft crate rejects the state.
+    pub fn rename(&mut self, setup: &GroupConfig) -> Result<(), String> {
         assert!(self.held.is_empty() && self.released.is_empty(), "a replica that spoke is bound");
         let log = self.raw.store().clone();
         self.raw = RawNode::new(&setup.config(self.applied_index()), log, &bridge::logger())
             .map_err(|e| format!("replica {}: {e}", setup.id))?;
         self.id = setup.id;
         self.timeouts = setup.timeouts();
-        self.standing = (self.raw.raft.term, self.raw.raft.state);
-        self.settle();
+        self.term_and_role = (self.raw.raft.term, self.raw.raft.state);
+        self.after_raft_call();
         Ok(())
     }
 }
 
-/// What the log says about changes of members after `applied`.
+/// A summary of the membership changes in the log after the applied index.
 struct Changes {
     any: bool,
-    /// All but the last are committed, or the last could not have been proposed.
+    /// The index of the second-to-last change, or of the last forced change if that is higher. The
+    /// second-to-last change must be committed, or the last could not have been proposed.
     known_committed: u64,
 }
 
 fn changes_of_members(log: &Log, applied: u64) -> Changes {
     let changes = log.since(applied + 1).filter(|entry| entry.entry_type != EntryType::EntryNormal);
     let indexes: Vec<u64> = changes.map(|entry| entry.index).collect();
-    let known = indexes.iter().rev().nth(1).filter(|_| kept(GroupRule::MembersAreRecovered));
+    let known = indexes.iter().rev().nth(1).filter(|_| enabled(GroupRule::MembersAreRecovered));
     let known_committed = known.copied().unwrap_or(0).max(log.forced());
     Changes { any: !indexes.is_empty(), known_committed }
 }
 
-/// Term and vote as they are logged.
+/// Encodes the term and vote for the disk.
 pub(super) fn write_state(state: &HardState) -> [u8; STATE_BYTES] {
     let mut bytes = [0; STATE_BYTES];
     bytes[..8].copy_from_slice(&state.term.to_le_bytes());
@@ -129,7 +136,8 @@ pub(super) fn write_state(state: &HardState) -> [u8; STATE_BYTES] {
     bytes
 }
 
-/// Term and vote as logged, no earlier than what the log shows, with this commit index.
+/// Decodes the persisted term and vote, and sets the commit index to `commit`. The term is raised
+/// to that of the last entry if necessary.
 fn read_state(recovered: &Recovered, log: &Log, commit: u64) -> Result<HardState, String> {
     let mut state = HardState::default();
     if let Some(bytes) = &recovered.state {
@@ -142,8 +150,8 @@ fn read_state(recovered: &Recovered, log: &Log, commit: u64) -> Result<HardState
         state.term = u64::from_le_bytes(*term);
         state.vote = u64::from_le_bytes(vote);
     }
-    // Entries may have reached the disk before the state that was logged with them. No node has
-    // heard of a vote in their term then: it would have waited for the sync.
+    // Entries can reach the disk before the hard state written with them. In that case no vote in
+    // their term was ever sent, because a vote waits for the sync.
     let shown = log.term_at(log.last()).unwrap_or_default();
     if state.term < shown {
         state.term = shown;

@@ -1,42 +1,43 @@
-//! How a replica that lost what it promised is replaced by its node's next one.
+//! Replacement of a replica that has lost durable state.
 //!
-//! What acknowledged an entry or a vote and forgot it must not be asked again under the same name:
-//! its node comes back under an id of a higher generation. The leader brings that id into the group
-//! step by step, and each of them is committed by the voters that lost nothing, whatever becomes of
-//! the new replica meanwhile:
+//! A replica that has forgotten an acknowledgement or a vote must not rejoin under the same id. Its
+//! node returns with an id of a higher generation, and the leader swaps that id in step by step.
+//! The intact voters can commit every step, even if the new replica fails meanwhile. Here, node 3's
+//! generation 5 replaces its generation 1:
 //!
 //! ```text
-//!                      voters               learners   a majority of
-//!                      1 2 3.1                         1 2 3.1
-//! 1  the new one       1 2 3.1              3.5        1 2 3.1
-//!    learns
-//! 2  it takes the      1 2 3.5 and 1 2 3.1             both
-//!    old one's place
-//! 3  alone             1 2 3.5                         1 2 3.5
-//! 4  that counts       1 2 3.5                         1 2 3.5
-//!    after a restart
+//! step                 voters               learners   quorum
+//! 0  start             1 2 3.1                         majority of 1 2 3.1
+//! 1  add the learner   1 2 3.1              3.5        majority of 1 2 3.1
+//! 2  enter joint       1 2 3.5 and 1 2 3.1             majority of both
+//! 3  leave joint       1 2 3.5                         majority of 1 2 3.5
+//! 4  no-op change      1 2 3.5                         majority of 1 2 3.5
 //! ```
 //!
-//! Adding it as a fourth voter first would ask for three of four: if its disk is lost once more, two
-//! healthy copies are a majority of nothing. In the joint configuration (Ongaro 2014, 4.3) they are
-//! a majority of the voters before and after, so it is always left, and the next id then replaces
-//! one that never came.
+//! Step 4 makes recovery treat step 3 as committed.
 //!
-//! A learner counts for nothing. One whose disk is lost as well leaves when the next one learns.
+//! Adding the new replica as a fourth voter would raise the quorum to three. If its disk were lost
+//! again, the two healthy replicas could not make progress. In a joint configuration (Ongaro 2014,
+//! 4.3) they are a majority of both the old and the new voters, so the change always completes. The
+//! node's next id then replaces the failed one.
+//!
+//! Learners do not count towards a quorum. A learner that loses its disk is removed once its
+//! successor has been added.
 
-use super::rules::{GroupRule, kept};
+use super::rules::{GroupRule, enabled};
 use super::{Group, MemberChange, ReplicaId};
 
-/// A learner that is so many entries behind at most has caught up.
+/// The maximum lag, in entries, at which a learner counts as caught up.
 const CAUGHT_UP_ENTRIES: u64 = 256;
 
 impl Group {
-    /// The next change towards a group in which `new` is the one replica of its node, if there is
-    /// one to be made now. For a leader, which passes it to [`Group::change`].
+    /// Returns the next membership change towards making `new` the only replica on its node, or
+    /// `None` if no change is due now. The leader passes the result to [`Group::change`].
     pub fn replacement(&self, new: ReplicaId) -> Option<MemberChange> {
         let members = self.members();
         let of_node = members.of_node(new.node());
-        // A leader that was away may not have heard of the latest id yet.
+        // Ignore an outdated `new`: a leader that was disconnected may not know the node's latest
+        // id yet.
         if members.is_joint() || of_node.last().is_none_or(|latest| *latest > new) {
             return None;
         }
@@ -57,7 +58,7 @@ impl Group {
             return None;
         }
         match old {
-            Some(old) if kept(GroupRule::ReplacedInOneChange) => {
+            Some(old) if enabled(GroupRule::ReplacedInOneChange) => {
                 Some(MemberChange::Replace { old, new })
             }
             _ => Some(MemberChange::Promote(new)),

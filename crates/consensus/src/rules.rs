@@ -1,43 +1,45 @@
-//! The rules that a group's safety hangs on beside raft's own.
+//! The safety rules that a group needs in addition to raft's own.
 //!
-//! A test runs with each rule broken once and must find a violation, the simulation or one that
-//! stages the case: a rule whose absence nothing notices is not tested yet.
+//! Each rule is disabled once in a test, either the simulation or a staged scenario, and the test
+//! must detect a violation. This shows that the tests cover the rule.
 
 #[cfg(test)]
 pub(crate) use quorate_base::rules::broken;
-pub(crate) use quorate_base::rules::kept;
+pub(crate) use quorate_base::rules::enabled;
 
 /// A rule that can be broken on purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupRule {
-    /// What depends on the disk is sent after the sync.
+    /// Messages that depend on a disk write are sent only after the sync.
     AcknowledgeAfterSync,
-    /// A voter that heard its leader votes for no other replica for a while.
-    VotersKeepPromises,
-    /// A voter that restarts keeps the promise that it may have given.
-    RestartedVotersKeepPromises,
-    /// A lease runs from when its confirmation was asked for, not from when it came.
-    LeaseRunsFromAsking,
-    /// A lease counts only while the wall clock and the monotonic clock agree on how long it has
-    /// run.
+    /// After a message from its leader, a voter votes for no other replica until its follower lease
+    /// expires.
+    VotersHonourFollowerLease,
+    /// A restarted voter starts a follower lease, because it may have had one before the restart.
+    RestartRenewsFollowerLease,
+    /// A leader lease is counted from when its ReadIndex request was sent, not from the response.
+    LeaseStartsAtRequest,
+    /// A leader lease is valid only while the wall and monotonic clocks agree on its age.
     LeaseWatchesBothClocks,
-    /// A leader that hands over has no lease any more.
-    HandingOverEndsLease,
-    /// A confirmation counts for reads that came before it was asked for.
-    ConfirmationsAreLaterThanReads,
-    /// A leader serves once it has applied an entry of its own term.
+    /// A leader that transfers leadership gives up its lease.
+    TransferEndsLease,
+    /// A ReadIndex request confirms only reads that arrived before it was sent.
+    ReadIndexFollowsRead,
+    /// A leader serves only after applying an entry of its own term.
     LeadersServeTheirTerm,
-    /// Entries found on disk belong to the log only if each follows from the one before.
+    /// Recovery accepts an entry only if its header names the term of the preceding entry.
     EntriesAreChained,
-    /// Entries on disk up to a snapshot that a replica started from or installed are sent to no
-    /// follower.
-    RemainsAreNotFetched,
-    /// A replica that forgot what is committed takes all changes of members but the last for it.
+    /// On-disk entries at or below a snapshot that the replica started from or installed are never
+    /// sent to followers.
+    StaleEntriesAreNotFetched,
+    /// Recovery treats every membership change except the last as committed.
     MembersAreRecovered,
-    /// A replica takes another one's place in one change, not as one voter more.
+    /// A replacement replica is swapped in through a joint configuration, not added as an extra
+    /// voter first.
     ReplacedInOneChange,
-    /// A change of voters is followed by one of nothing, so that it counts after a restart.
-    ChangesAreConcluded,
-    /// A leader whose disk hangs while the others' do not leads no more.
-    HungDisksYield,
+    /// A no-op change follows each change of voters, so that recovery treats the voter change as
+    /// committed.
+    NoopFollowsVoterChange,
+    /// A leader steps down if its disk stalls while the followers' disks make progress.
+    StalledLeaderStepsDown,
 }

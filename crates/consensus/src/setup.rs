@@ -1,48 +1,49 @@
-//! What a replica begins with: the setup of its group, and what its disk gave back.
+//! The inputs for starting a replica: its settings and the state recovered from disk.
 
-use super::pace::Timeouts;
+use super::timers::Timeouts;
 use super::{Members, ReplicaId, SnapshotMeta};
 use bytes::Bytes;
 
-/// Clocks are trusted to run at the same speed but for one part in so many.
-const CLOCK_DRIFT_PART: u64 = 10;
+/// The reciprocal of the tolerated difference in clock rates: 10 means one part in ten.
+const CLOCK_DRIFT_DIVISOR: u64 = 10;
 
-/// What a replica is born with.
+/// A replica's settings.
 #[derive(Clone, Debug)]
-pub struct Setup {
-    /// Itself.
+pub struct GroupConfig {
+    /// This replica's id.
     pub id: ReplicaId,
-    /// The voters of the group's first configuration: the same at every replica, for ever. Later
-    /// ones are in the log and in snapshots.
+    /// The voters of the group's initial configuration. The list is the same on every replica and
+    /// never changes. Later configurations are stored in the log and in snapshots.
     pub voters: Vec<ReplicaId>,
-    /// Where its dice come from.
+    /// The seed for randomised election timeouts.
     pub seed: u64,
-    /// The time of a tick, in ms.
+    /// The tick interval, in ms.
     pub tick_ms: u64,
-    /// A follower stands for election after this many to twice as many ticks without a leader. At
-    /// least 4, and more than `heartbeat_ticks`.
+    /// The minimum election timeout, in ticks. A follower campaigns after one to two times this
+    /// period without a leader. Must be at least 4 and greater than `heartbeat_ticks`.
     pub election_ticks: usize,
-    /// A leader is heard every so many ticks.
+    /// The heartbeat interval, in ticks.
     pub heartbeat_ticks: usize,
-    /// The entries of one append are cut after this many bytes; one entry may be longer.
+    /// The maximum size of the entries in one append, in bytes. A single entry may exceed it.
     pub append_bytes_max: u64,
-    /// The appends under way to one follower.
+    /// The maximum number of in-flight appends per follower.
     pub appends_max: usize,
-    /// The bytes of appends under way to one follower, where single entries are long.
+    /// The maximum bytes in flight per follower. Reduces the number of in-flight appends when
+    /// entries are large.
     pub window_bytes: u64,
-    /// What a leader appends beyond what is committed; more is refused.
+    /// The maximum bytes of uncommitted entries on a leader. Further proposals are rejected.
     pub uncommitted_bytes_max: u64,
-    /// Bytes of entries that a follower takes while its disk has not got earlier ones; more is not
-    /// taken, and comes again.
+    /// The maximum bytes of unsynced entries on a follower. Further appends are dropped, and the
+    /// leader resends them.
     pub unsynced_bytes_max: u64,
-    /// How many bytes of entries that are in a snapshot stay in memory for slow followers.
+    /// The bytes of applied entries to retain in memory for slow followers.
     pub retain_bytes: u64,
 }
 
-impl Setup {
-    /// The defaults: a leader is missed after half a second to a second.
-    pub fn new(id: ReplicaId, voters: Vec<ReplicaId>, seed: u64) -> Setup {
-        Setup {
+impl GroupConfig {
+    /// Returns the default settings, with an election timeout of 0.5 to 1 s.
+    pub fn new(id: ReplicaId, voters: Vec<ReplicaId>, seed: u64) -> GroupConfig {
+        GroupConfig {
             id,
             voters,
             seed,
@@ -58,28 +59,32 @@ impl Setup {
         }
     }
 
-    /// For how long a voter that heard its leader votes for no other replica, in ms.
+    /// Returns the duration of a follower lease in ms: the time after a message from the leader
+    /// during which a voter votes for no other replica.
     ///
-    /// Two ticks less than the shortest election timeout: so much may be lost at the ends of ticks,
-    /// and a promise must not outlive the time after which others may stand.
-    pub(crate) fn promise_ms(&self) -> u64 {
+    /// The lease must expire before other replicas may campaign. It is two ticks shorter than the
+    /// minimum election timeout, because tick rounding can shorten the timeout by that much.
+    pub(crate) fn follower_lease_ms(&self) -> u64 {
         (self.election_ticks as u64).saturating_sub(2) * self.tick_ms
     }
 
-    /// For how long a confirmed leader answers reads, in ms from the asking.
+    /// Returns the duration of a leader lease in ms, counted from when its ReadIndex request was
+    /// sent.
     pub(crate) fn lease_ms(&self) -> u64 {
-        self.promise_ms() - self.promise_ms() / CLOCK_DRIFT_PART
+        self.follower_lease_ms() - self.follower_lease_ms() / CLOCK_DRIFT_DIVISOR
     }
 
-    /// By how much a leader's two clocks may drift apart while a lease runs, in ms: half of what the
-    /// lease is shorter than the promise, at least one for the reading of both.
+    /// Returns how far a leader's wall and monotonic clocks may drift apart during a lease, in ms.
+    /// This is half the margin between the follower lease and the leader lease, and at least 1 ms
+    /// to allow for reading the two clocks.
     pub(crate) fn lease_drift_ms(&self) -> u64 {
-        ((self.promise_ms() - self.lease_ms()) / 2).max(1)
+        ((self.follower_lease_ms() - self.lease_ms()) / 2).max(1)
     }
 
     pub(super) fn timeouts(&self) -> Timeouts {
         let first = Members::of(self.voters.iter().copied()).voters;
-        // A later replica takes any place: its timeout may equal another's, no more.
+        // A replica added later gets an arbitrary position. At worst its timeout equals another
+        // replica's.
         let place = first.iter().position(|id| *id == self.id).unwrap_or(self.id.0 as usize);
         let seed = self.seed ^ self.id.0.rotate_left(17);
         Timeouts::new(seed, self.election_ticks, place, first.len())
@@ -96,27 +101,27 @@ impl Setup {
             max_uncommitted_size: self.uncommitted_bytes_max,
             check_quorum: true,
             pre_vote: true,
-            // Followers learn what is committed from the next append or heartbeat: half the
-            // messages, and only the leader answers clients.
+            // Followers learn the commit index from the next append or heartbeat. This halves the
+            // message count, and only the leader replies to clients.
             skip_bcast_commit: true,
-            // `LeaseBased` would check no clock.
+            // `LeaseBased` does not check any clock.
             read_only_option: raft::ReadOnlyOption::Safe,
-            // With links that lose messages, batched appends committed diverging logs.
+            // With lossy links, batched appends caused diverging logs to be committed.
             batch_append: false,
             ..raft::Config::default()
         }
     }
 }
 
-/// What a replica's disk gave back. Everything empty: a replica that begins.
+/// The state recovered from a replica's disk. All fields are empty for a new replica.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
     /// The latest [`Persist::state`](super::Persist::state).
     pub state: Option<Bytes>,
-    /// What the state was recovered from.
+    /// The snapshot from which the state machine was restored.
     pub snapshot: Option<SnapshotMeta>,
-    /// Index and payload ([`Logged`](super::Logged): head, then data) of the entries, in the
-    /// order logged.
+    /// The index and payload of each entry, in write order. A payload is the header followed by the
+    /// data; see [`Logged`](super::Logged).
     pub entries: Vec<(u64, Bytes)>,
 }
 

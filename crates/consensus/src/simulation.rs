@@ -1,17 +1,19 @@
-//! Groups under a seed: an event heap, links that lose and delay, disks that forget what was not
-//! synced, or are lost, processes that crash and pause, clocks that disagree, jump and stand still
-//! while their machine is paused, leaders that hand over, members that come and go; and a checker
-//! that looks on from outside.
+//! A deterministic, seeded simulation of a raft group.
 //!
-//! What must hold at every moment:
-//! - a term has one leader;
-//! - what is committed at an index is the same everywhere and for ever, and so is the state that
-//!   comes of applying it;
-//! - a replica that holds a lease, by its own clock, has applied everything that any client was
-//!   told is written; so has one that answers a read that waited for a confirmation;
-//! - one replica holds a lease, and nothing of a later term is committed meanwhile;
+//! The simulation injects message loss and delay, loss of unsynced writes or whole disks, process
+//! crashes and pauses, leadership transfers and membership changes. Clocks drift, jump, and stop
+//! during a virtual machine pause.
 //!
-//! and once faults end, the group serves again and all replicas catch up.
+//! An external checker verifies these invariants throughout:
+//!
+//! - Each term has at most one leader.
+//! - The entry committed at an index, and the state after applying it, are identical on all
+//!   replicas and never change.
+//! - A replica that holds a lease by its own clock has applied every acknowledged write. A read
+//!   served after a ReadIndex request sees every write acknowledged before the read.
+//! - At most one replica holds a lease, and no entry of a later term commits while it does.
+//!
+//! After the faults stop, the group must serve again and all replicas must catch up.
 
 use super::rules::{GroupRule, broken};
 use super::tests::{payload, read_back};
@@ -38,7 +40,7 @@ impl Rng {
         low + self.below(high - low)
     }
 
-    /// True `n` times in a thousand.
+    /// Returns `true` with a probability of `n` in 1,000.
     fn chance(&mut self, n: u64) -> bool {
         self.below(1000) < n
     }
@@ -48,7 +50,7 @@ impl Rng {
     }
 }
 
-/// What a replica has applied: a hash over everything.
+/// A replica's state machine: the applied index and a hash of all applied entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct State {
     index: u64,
@@ -66,7 +68,7 @@ impl State {
     }
 }
 
-/// A piece of what a disk holds, in the order written.
+/// A record on a simulated disk.
 #[derive(Clone)]
 enum Record {
     Snapshot(SnapshotMeta, State),
@@ -77,7 +79,7 @@ enum Record {
 #[derive(Default)]
 struct Disk {
     records: Vec<Record>,
-    /// So many of them survive a crash for certain.
+    /// The number of leading records that are guaranteed to survive a crash.
     synced: usize,
 }
 
@@ -93,7 +95,7 @@ impl Disk {
         self.records.extend(state);
     }
 
-    /// What is left after a crash.
+    /// Drops a random suffix of the unsynced records.
     fn crash(&mut self, rng: &mut Rng) {
         let unsynced = (self.records.len() - self.synced) as u64;
         self.records.truncate(self.synced + rng.below(unsynced + 1) as usize);
@@ -117,7 +119,7 @@ impl Disk {
         (recovered, state)
     }
 
-    /// A snapshot of its own was written and synced; what it makes superfluous goes, or stays.
+    /// Adds a synced local snapshot, and deletes the records that it covers in 70% of calls.
     fn compact(&mut self, meta: &SnapshotMeta, state: State, rng: &mut Rng) {
         let unsynced = self.records.split_off(self.synced);
         if rng.chance(700) {
@@ -137,38 +139,41 @@ fn read_token(token: &[u8]) -> u64 {
     u64::from_le_bytes(token.try_into().unwrap())
 }
 
-/// One process, and the replica in it.
+/// A simulated process and its replica.
 struct Node {
     id: ReplicaId,
-    setup: Setup,
+    setup: GroupConfig,
     group: Option<Group>,
-    /// How often it was started: events of an earlier life are void.
-    life: u64,
+    /// The number of times that the process has started. Events for earlier incarnations are
+    /// ignored.
+    incarnation: u64,
     disk: Disk,
     state: State,
-    /// Committed, not applied yet.
+    /// Committed entries that are not yet applied.
     to_apply: VecDeque<Committed>,
-    /// Written, not synced yet.
+    /// Written batches that are not yet synced: the batch number, the end position on disk and any
+    /// snapshot state.
     to_sync: VecDeque<(u64, usize, Option<State>)>,
     proposed: BTreeSet<Position>,
-    /// Reads: the ticket, and what clients had been told when they came.
-    reads: Vec<(Confirmation, u64)>,
+    /// Waiting reads: the ticket, and the highest acknowledged index when the read arrived.
+    reads: Vec<(ReadIndexTicket, u64)>,
     clock_offset: u64,
-    /// Parts in a thousand that its clock runs fast.
+    /// The rate of the monotonic clock, in thousandths of real time.
     clock_rate: u64,
-    /// By how many ms its wall clock is ahead.
+    /// The wall clock's offset from real time, in ms.
     wall_ahead: u64,
     paused_until: Time,
-    /// While its virtual machine is paused the monotonic clock stands still: from when, and until
-    /// when; and for how long it stood still before that.
+    /// The start and end of the latest virtual machine pause, during which the monotonic clock
+    /// stops. `uncounted` is the total duration of earlier pauses.
     frozen: (Time, Time),
     uncounted: Time,
-    /// Whether its replica belongs to the group, or waits to be asked in.
+    /// Whether the replica has been added to the group. If not, it is a spare.
     is_member: bool,
 }
 
 impl Node {
-    /// What its clocks say. The wall clock of a paused machine is corrected as it goes on.
+    /// Returns the node's clock readings. The wall clock is correct again as soon as a paused
+    /// machine resumes.
     fn now(&self, now: Time) -> Now {
         let (from, until) = self.frozen;
         let counted = now - self.uncounted - (now.min(until) - from.min(now));
@@ -176,7 +181,7 @@ impl Node {
         Now { wall: Millis(self.wall_ahead + now / MS), mono }
     }
 
-    /// The machine is paused.
+    /// Pauses the virtual machine, including its monotonic clock, until `until`.
     fn freeze(&mut self, now: Time, until: Time) {
         let (from, to) = self.frozen;
         self.uncounted += now.min(to) - from;
@@ -189,7 +194,7 @@ impl Node {
 enum Event {
     Tick {
         node: u16,
-        life: u64,
+        incarnation: u64,
     },
     Arrive {
         from: ReplicaId,
@@ -197,34 +202,34 @@ enum Event {
         link: u64,
         bytes: Vec<u8>,
     },
-    Bulk {
+    SnapshotArrive {
         from: ReplicaId,
         to: ReplicaId,
         bytes: Vec<u8>,
     },
     Report {
         node: u16,
-        life: u64,
+        incarnation: u64,
         to: ReplicaId,
         arrived: bool,
     },
     Synced {
         node: u16,
-        life: u64,
+        incarnation: u64,
     },
     Fetched {
         node: u16,
-        life: u64,
+        incarnation: u64,
         fetch: Fetch,
         entries: Vec<(u64, Bytes)>,
     },
     Apply {
         node: u16,
-        life: u64,
+        incarnation: u64,
     },
     Client,
     Fault,
-    /// The leader is told which replicas there are, and takes a step towards a group of them.
+    /// Makes the leader propose the next step towards replacing lost replicas.
     Replace,
     LoseDisk {
         node: u16,
@@ -237,13 +242,13 @@ enum Event {
     },
 }
 
-/// What a seed is about.
+/// The cluster size and the kinds of fault for one seed.
 struct Plan {
     voters: u16,
     spares: u16,
     faults: bool,
     members: bool,
-    /// Whether disks are lost, some of them again before their replica has been replaced.
+    /// Whether disks are lost, sometimes again before their replica has been replaced.
     disks: bool,
 }
 
@@ -254,28 +259,28 @@ struct World {
     heap: BinaryHeap<Reverse<(Time, u64, Event)>>,
     nodes: BTreeMap<u16, Node>,
     cuts: BTreeSet<(u16, u16)>,
-    /// For each link the time of the latest arrival, and how often it was broken.
+    /// Each link's latest arrival time, and the number of times that it has broken.
     links: BTreeMap<(u16, u16), (Time, u64)>,
     plan: Plan,
-    /// What is committed, by index: term and state after it.
+    /// The term and resulting state of each committed entry, in index order.
     committed: Vec<(u64, State)>,
     leaders: BTreeMap<u64, ReplicaId>,
-    /// The latest index whose writer was told so.
+    /// The highest index acknowledged to a client.
     acknowledged: u64,
-    told: u64,
+    acknowledged_writes: u64,
     /// The states of snapshots by token.
     snapshots: BTreeMap<u64, State>,
-    /// Terms in which leadership was to be handed over.
+    /// The terms in which a leadership transfer started.
     handed_over: BTreeSet<u64>,
-    /// The latest configuration that was committed.
+    /// The latest committed configuration and its index.
     members: (u64, Members),
     lease_reads: u64,
     ticket_reads: u64,
     installs: u64,
-    /// Entries that were read from disks for followers.
+    /// The number of entries read from disk for followers.
     fetched: u64,
     changes: u64,
-    /// Disks that were lost.
+    /// The number of disks lost.
     losses: u64,
 }
 
@@ -292,7 +297,7 @@ impl World {
             committed: Vec::new(),
             leaders: BTreeMap::new(),
             acknowledged: 0,
-            told: 0,
+            acknowledged_writes: 0,
             snapshots: BTreeMap::new(),
             handed_over: BTreeSet::new(),
             members: (0, Members::of((1..=plan.voters).map(|n| ReplicaId::new(NodeId(n), 0)))),
@@ -306,7 +311,7 @@ impl World {
         };
         for number in 1..=world.plan.voters + world.plan.spares {
             let id = ReplicaId::new(NodeId(number), 0);
-            let mut setup = Setup::new(id, world.members.1.voters.clone(), seed);
+            let mut setup = GroupConfig::new(id, world.members.1.voters.clone(), seed);
             setup.tick_ms = 10;
             setup.retain_bytes = world.rng.below(4096);
             setup.append_bytes_max = world.rng.between(1, 4096);
@@ -315,7 +320,7 @@ impl World {
                 id,
                 setup,
                 group: None,
-                life: 0,
+                incarnation: 0,
                 disk: Disk::default(),
                 state: State::default(),
                 to_apply: VecDeque::new(),
@@ -358,13 +363,13 @@ impl World {
             return;
         }
         let (recovered, state) = node.disk.recover();
-        node.life += 1;
+        node.incarnation += 1;
         node.state = state;
         node.group = Some(Group::new(&node.setup, recovered, node.now(now).mono).unwrap());
         node.paused_until = 0;
-        let life = node.life;
+        let incarnation = node.incarnation;
         let delay = self.rng.below(10 * MS);
-        self.at(delay, Event::Tick { node: number, life });
+        self.at(delay, Event::Tick { node: number, incarnation });
     }
 
     fn crash(&mut self, number: u16) {
@@ -383,7 +388,7 @@ impl World {
         }
     }
 
-    /// What is under way from one to the other is lost.
+    /// Drops all messages in flight from `from` to `to`.
     fn break_link(&mut self, from: u16, to: u16) {
         self.links.entry((from, to)).or_default().1 += 1;
         let node = self.nodes.get_mut(&from).unwrap();
@@ -395,7 +400,7 @@ impl World {
         }
     }
 
-    /// Calls into a replica that lives and runs, and carries out what it wants done.
+    /// Runs `call` on a node's group if the node is up, then processes the output.
     fn with(&mut self, number: u16, call: impl FnOnce(&mut Group, Now)) {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&number) else { return };
@@ -414,7 +419,7 @@ impl World {
         let mut out = Output::default();
         group.drive(clocks, &mut out);
         assert!(!group.has_output(), "a drive brings out everything");
-        let (id, term, life) = (node.id, group.term(), node.life);
+        let (id, term, incarnation) = (node.id, group.term(), node.incarnation);
         if group.role() == Role::Leader {
             let leader = *self.leaders.entry(term).or_insert(id);
             assert_eq!(leader, id, "term {term} has two leaders");
@@ -455,24 +460,24 @@ impl World {
         let wants_snapshot = !out.wants_snapshot.is_empty();
         if syncs {
             let delay = self.rng.between(50, 3 * MS);
-            self.at(delay, Event::Synced { node: number, life });
+            self.at(delay, Event::Synced { node: number, incarnation });
         }
         if applies {
             let delay = if self.rng.chance(800) { 0 } else { self.rng.below(3 * MS) };
-            self.at(delay, Event::Apply { node: number, life });
+            self.at(delay, Event::Apply { node: number, incarnation });
         }
         for fetch in out.fetches {
             let entries = read_back(&self.nodes[&number].disk.recover().0.entries, fetch);
             self.fetched += entries.len() as u64;
             let slowest = if self.plan.faults && self.rng.chance(20) { 300 * MS } else { MS };
             let delay = self.rng.below(slowest);
-            self.at(delay, Event::Fetched { node: number, life, fetch, entries });
+            self.at(delay, Event::Fetched { node: number, incarnation, fetch, entries });
         }
         for envelope in out.messages {
             self.send(id, envelope);
         }
         for outgoing in out.snapshots {
-            self.stream(number, life, outgoing);
+            self.stream(number, incarnation, outgoing);
         }
         if wants_snapshot {
             self.snapshot(number);
@@ -499,20 +504,20 @@ impl World {
         self.at(delay, arrive);
     }
 
-    fn stream(&mut self, number: u16, life: u64, outgoing: Outgoing) {
+    fn stream(&mut self, number: u16, incarnation: u64, outgoing: OutgoingSnapshot) {
         let from = self.nodes[&number].id;
         let arrived = !self.rng.chance(300);
         let delay = self.rng.between(MS, 60 * MS);
         if arrived {
             let bytes = outgoing.message.to_vec();
-            self.at(delay, Event::Bulk { from, to: outgoing.to, bytes });
+            self.at(delay, Event::SnapshotArrive { from, to: outgoing.to, bytes });
         }
-        // The report is later than the arrival, and may be lost with its process.
+        // The report follows the arrival, and is lost if the sender crashes first.
         let delay = delay + self.rng.below(20 * MS);
-        self.at(delay, Event::Report { node: number, life, to: outgoing.to, arrived });
+        self.at(delay, Event::Report { node: number, incarnation, to: outgoing.to, arrived });
     }
 
-    /// Makes a snapshot of what a replica has applied, and offers it.
+    /// Snapshots a replica's applied state and offers the snapshot.
     fn snapshot(&mut self, number: u16) {
         let node = self.nodes.get_mut(&number).unwrap();
         let Some(group) = node.group.as_mut() else { return };
@@ -523,7 +528,7 @@ impl World {
         let token = self.snapshots.len() as u64;
         self.snapshots.insert(token, node.state);
         node.disk.compact(&meta, node.state, &mut self.rng);
-        // The marks of what is being synced count records that may be gone.
+        // Compaction may have removed records, so shift the positions of the pending syncs.
         let end = node.disk.records.len();
         let written: usize = node.to_sync.iter().map(|(_, at, _)| *at).max().unwrap_or(end);
         let gone = written as i64 - end as i64;
@@ -531,29 +536,32 @@ impl World {
             *at = (*at as i64 - gone) as usize;
         }
         group.compact(meta.index, u64::MAX);
-        // A replica that it does not name would refuse it.
+        // Offer only a snapshot of the current configuration. A replica rejects a snapshot that
+        // does not list it.
         if meta.members == *group.members() {
             group.offer_snapshot(meta, Bytes::copy_from_slice(&token.to_le_bytes()));
         }
     }
 
     fn handle(&mut self, event: Event) {
-        let (node, life) = match &event {
-            Event::Tick { node, life }
-            | Event::Synced { node, life }
-            | Event::Apply { node, life }
-            | Event::Fetched { node, life, .. }
-            | Event::Report { node, life, .. } => (*node, Some(*life)),
-            Event::Arrive { to, .. } | Event::Bulk { to, .. } => (to.node().0, None),
+        let (node, incarnation) = match &event {
+            Event::Tick { node, incarnation }
+            | Event::Synced { node, incarnation }
+            | Event::Apply { node, incarnation }
+            | Event::Fetched { node, incarnation, .. }
+            | Event::Report { node, incarnation, .. } => (*node, Some(*incarnation)),
+            Event::Arrive { to, .. } | Event::SnapshotArrive { to, .. } => (to.node().0, None),
             Event::Client
             | Event::Fault
             | Event::Replace
             | Event::LoseDisk { .. }
             | Event::Restart { .. }
-            | Event::Heal { .. } => return self.outside(event),
+            | Event::Heal { .. } => return self.handle_external(event),
         };
         let Some(at) = self.nodes.get(&node) else { return };
-        if life.is_some_and(|life| at.life != life || at.group.is_none()) {
+        if incarnation
+            .is_some_and(|incarnation| at.incarnation != incarnation || at.group.is_none())
+        {
             return;
         }
         if at.paused_until > self.now {
@@ -561,12 +569,12 @@ impl World {
             return self.at(delay, event);
         }
         match event {
-            Event::Tick { node, life } => {
+            Event::Tick { node, incarnation } => {
                 self.with(node, |group, clocks| {
                     group.tick(clocks);
                 });
                 let delay = self.rng.between(9 * MS, 12 * MS);
-                self.at(delay, Event::Tick { node, life });
+                self.at(delay, Event::Tick { node, incarnation });
             }
             Event::Arrive { from, to, link, bytes } => {
                 let pair = (from.node().0, to.node().0);
@@ -574,7 +582,7 @@ impl World {
                     self.arrive(to, &bytes.into());
                 }
             }
-            Event::Bulk { from, to, bytes } => {
+            Event::SnapshotArrive { from, to, bytes } => {
                 if !self.cuts.contains(&(from.node().0, to.node().0)) {
                     self.arrive(to, &bytes.into());
                 }
@@ -610,7 +618,7 @@ impl World {
     fn synced(&mut self, number: u16) {
         let node = self.nodes.get_mut(&number).unwrap();
         let Some(group) = node.group.as_mut() else { return };
-        // One sync is for all that was written when it began: here, some of it.
+        // A sync covers the batches written before it began. Model that as a random prefix.
         let count = self.rng.between(1, node.to_sync.len() as u64 + 1) as usize;
         let count = count.min(node.to_sync.len());
         let mut last = None;
@@ -628,10 +636,10 @@ impl World {
         if let Some(last) = last {
             group.persisted(last);
         }
-        let (life, more) = (node.life, !node.to_sync.is_empty());
+        let (incarnation, more) = (node.incarnation, !node.to_sync.is_empty());
         if more {
             let delay = self.rng.between(50, 3 * MS);
-            self.at(delay, Event::Synced { node: number, life });
+            self.at(delay, Event::Synced { node: number, incarnation });
         }
         self.drive(number);
     }
@@ -646,14 +654,14 @@ impl World {
             let position = Position { term: entry.term, index: entry.index };
             if node.proposed.remove(&position) {
                 self.acknowledged = self.acknowledged.max(entry.index);
-                self.told += 1;
+                self.acknowledged_writes += 1;
             }
         }
         group.applied(node.state.index);
         self.drive(number);
     }
 
-    fn outside(&mut self, event: Event) {
+    fn handle_external(&mut self, event: Event) {
         match event {
             Event::Client => {
                 self.client();
@@ -666,7 +674,7 @@ impl World {
                 self.at(delay, Event::Fault);
             }
             Event::Replace => {
-                self.renew();
+                self.step_replacement();
                 let delay = self.rng.between(10 * MS, 150 * MS);
                 self.at(delay, Event::Replace);
             }
@@ -679,7 +687,7 @@ impl World {
         }
     }
 
-    /// A client writes and reads at some node.
+    /// Attempts a random write and read on every running node.
     fn client(&mut self) {
         let running = |(number, node): (&u16, &Node)| {
             let runs = node.group.is_some() && node.paused_until <= self.now;
@@ -702,7 +710,7 @@ impl World {
                 self.lease_reads += 1;
             }
             if self.rng.chance(500)
-                && let Some(ticket) = group.confirm(clocks)
+                && let Some(ticket) = group.request_read_index(clocks)
             {
                 node.reads.push((ticket, acknowledged));
             }
@@ -724,7 +732,7 @@ impl World {
                 self.at(delay, Event::Restart { node: number });
             }
             2 => {
-                // All nodes at once.
+                // Crash all nodes at once.
                 if self.rng.chance(300) {
                     for number in numbers {
                         self.crash(number);
@@ -739,7 +747,7 @@ impl World {
                 self.node(number).paused_until = until;
             }
             5 => {
-                // One side, or all of its links.
+                // Cut one link in one direction, or all of the node's links.
                 let cuts: Vec<(u16, u16)> = if self.rng.chance(300) {
                     vec![(number, other)]
                 } else {
@@ -794,7 +802,7 @@ impl World {
         let caught_up = |id: &ReplicaId| {
             progress.iter().any(|p| p.id == *id && p.matched + 5 >= self.committed.len() as u64)
         };
-        // Replicas that the group has left begin again under another name.
+        // Removed replicas become spares with a new id.
         for (number, node) in &mut self.nodes {
             if node.is_member && !members.contains(node.id) && group_knows(&progress, node.id) {
                 continue;
@@ -828,8 +836,8 @@ impl World {
         }
     }
 
-    /// A process dies and its disk is lost with all that the replica promised: it comes back under
-    /// another id. Never those of so many voters that what they acknowledged together is lost.
+    /// Crashes a node and erases its disk. The node restarts with a new replica id. Does nothing if
+    /// the loss would leave no intact majority, which could lose acknowledged writes.
     fn lose_disk(&mut self, number: u16) {
         let is_lost = |id: &ReplicaId| self.nodes[&id.node().0].id != *id;
         let all_bear = |members: &Members| {
@@ -837,11 +845,12 @@ impl World {
             let bears = |list: &Vec<ReplicaId>| list.iter().filter(lost).count() * 2 < list.len();
             bears(&members.voters) && (!members.is_joint() || bears(&members.outgoing))
         };
-        // What was lost already is lost again; else the change before has to be over.
+        // A node that is still being replaced may lose its disk again. Any other node must wait
+        // until the previous membership change is complete.
         let again = self.members.1.of_node(NodeId(number)).iter().any(is_lost);
         let is_settled = self.leader().and_then(|leader| self.nodes[&leader].group.as_ref());
         let is_settled = is_settled.is_some_and(|group| {
-            group.may_change() && !group.is_open && *group.members() == self.members.1
+            group.may_change() && !group.needs_noop_change && *group.members() == self.members.1
         });
         if !all_bear(&self.members.1) || !again && !is_settled {
             return;
@@ -860,7 +869,7 @@ impl World {
         }
     }
 
-    fn renew(&mut self) {
+    fn step_replacement(&mut self) {
         let Some(leader) = self.leader() else { return };
         let ids: Vec<ReplicaId> = self.nodes.values().map(|node| node.id).collect();
         self.with(leader, |group, _| {
@@ -869,7 +878,7 @@ impl World {
         });
     }
 
-    /// What must hold at every moment.
+    /// Checks the lease invariants.
     fn check(&self) {
         let mut holder: Option<(ReplicaId, u64)> = None;
         for node in self.nodes.values() {
@@ -906,7 +915,7 @@ impl World {
         self.now = end;
     }
 
-    /// All is well again: nodes that are not up start, and no fault comes any more.
+    /// Stops injecting faults, heals all links and starts all stopped nodes.
     fn heal(&mut self) {
         self.plan.faults = false;
         self.cuts.clear();
@@ -926,7 +935,7 @@ impl World {
         let leader = leader.unwrap();
         let node = &self.nodes[&leader];
         let group = node.group.as_ref().unwrap();
-        // Clients ask now and then only: between their asking a lease may end.
+        // Clients read only occasionally, so the lease may have expired since the last read.
         let clocks = node.now(self.now);
         let leases = group.lease_until(clocks) + 200 > clocks.mono;
         assert!(leases || self.handed_over.contains(&group.term()), "{}: no lease", node.id);
@@ -941,7 +950,8 @@ impl World {
         for id in &members.voters {
             let node = &self.nodes[&id.node().0];
             assert_eq!(node.id, *id);
-            // Followers hear of what is committed with the next heartbeat, and clients go on.
+            // Allow some lag: followers learn the commit index from the next heartbeat, and clients
+            // keep writing.
             assert!(node.state.index + 50 > end, "{id} is at {} of {end}", node.state.index);
         }
     }
@@ -951,7 +961,7 @@ fn group_knows(progress: &[Progress], id: ReplicaId) -> bool {
     progress.iter().any(|p| p.id == id)
 }
 
-/// What is committed at an index is the same everywhere.
+/// Checks that all replicas commit the same entry at an index.
 fn check_committed(committed: &mut Vec<(u64, State)>, id: ReplicaId, entry: &Committed) {
     let at = entry.index as usize - 1;
     let mut state = if at == 0 { State::default() } else { committed[at - 1].1 };
@@ -973,7 +983,7 @@ fn plan(seed: u64) -> Plan {
     Plan { voters, spares: if members { 2 } else { 0 }, faults: true, members, disks: false }
 }
 
-/// A plan in which disks are lost, and are lost again.
+/// Returns a plan in which disks are lost repeatedly.
 fn plan_of_disks(seed: u64) -> Plan {
     let voters = [3, 3, 5, 7][(seed % 4) as usize];
     Plan { voters, spares: 0, faults: true, members: false, disks: true }
@@ -990,7 +1000,8 @@ fn simulate(seed: u64) -> World {
     world
 }
 
-/// The same with disks that are lost: how many were, how often members changed, and what was told.
+/// Simulates disk loss for each seed. Returns the numbers of lost disks, membership changes and
+/// acknowledged writes.
 fn simulate_disks(seeds: impl Iterator<Item = u64>) -> [u64; 3] {
     let mut counts = [0; 3];
     for seed in seeds {
@@ -1003,7 +1014,7 @@ fn simulate_disks(seeds: impl Iterator<Item = u64>) -> [u64; 3] {
         world.heal();
         world.run(4_000 * MS);
         world.check_healed();
-        let more = [world.losses, world.changes, world.told];
+        let more = [world.losses, world.changes, world.acknowledged_writes];
         counts.iter_mut().zip(more).for_each(|(count, more)| *count += more);
     }
     counts
@@ -1011,13 +1022,13 @@ fn simulate_disks(seeds: impl Iterator<Item = u64>) -> [u64; 3] {
 
 #[test]
 #[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
-fn disks_that_are_lost_again_and_again_leave_a_group_that_serves() {
+fn group_serves_after_repeated_disk_loss() {
     let counts = simulate_disks(0..40);
     assert!(
         counts.iter().zip([150, 400, 5_000]).all(|(count, least)| *count >= least),
         "{counts:?}"
     );
-    // With one voter more for each disk, two healthy copies are a majority of nothing.
+    // If each replacement joins as an extra voter, the healthy replicas can lose their quorum.
     let one_voter_more = || {
         std::panic::catch_unwind(|| {
             broken(GroupRule::ReplacedInOneChange, || simulate_disks(0..40))
@@ -1026,42 +1037,51 @@ fn disks_that_are_lost_again_and_again_leave_a_group_that_serves() {
     assert!(one_voter_more().is_err(), "nothing noticed");
 }
 
-/// Simulates these seeds and counts what happened in them.
+/// Simulates each seed and returns the total event counts.
 fn simulate_all(seeds: impl Iterator<Item = u64>) -> [u64; 6] {
     let mut counts = [0; 6];
     for seed in seeds {
-        // The last line before a failure is how to see it again.
+        // The last seed printed before a failure reproduces it.
         println!("seed {seed}");
         let world = simulate(seed);
-        let World { told, lease_reads, ticket_reads, installs, changes, fetched, .. } = world;
-        let more = [told, lease_reads, ticket_reads, installs, changes, fetched];
+        let World {
+            acknowledged_writes,
+            lease_reads,
+            ticket_reads,
+            installs,
+            changes,
+            fetched,
+            ..
+        } = world;
+        let more = [acknowledged_writes, lease_reads, ticket_reads, installs, changes, fetched];
         counts.iter_mut().zip(more).for_each(|(count, more)| *count += more);
     }
     counts
 }
 
 #[test]
-fn groups_keep_their_promises_under_faults() {
+fn invariants_hold_under_faults() {
     let counts = simulate_all(0..200);
-    // A simulation in which nothing happens finds nothing.
+    // Require enough activity, because an idle simulation finds no bugs.
     let least = [50_000, 50_000, 30_000, 150, 200, 2_000];
     assert!(counts.iter().zip(least).all(|(count, least)| *count >= least), "{counts:?}");
 }
 
-/// The other rules answer what is too rare to wait for: they have tests of their own.
+/// The remaining rules guard against cases too rare for random simulation, and have dedicated
+/// tests.
 #[test]
 #[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
-fn a_broken_rule_is_noticed() {
+fn simulation_detects_broken_rules() {
     let rules = [
         GroupRule::AcknowledgeAfterSync,
-        GroupRule::LeaseRunsFromAsking,
+        GroupRule::LeaseStartsAtRequest,
         GroupRule::LeaseWatchesBothClocks,
-        GroupRule::HandingOverEndsLease,
+        GroupRule::TransferEndsLease,
         GroupRule::LeadersServeTheirTerm,
         GroupRule::MembersAreRecovered,
     ];
     let noticed = |rule: &GroupRule| {
-        // Members change in every third seed.
+        // Only every third seed changes the membership.
         let step = if *rule == GroupRule::MembersAreRecovered { 3 } else { 1 };
         let seeds = (0..2_000).step_by(step);
         std::panic::catch_unwind(|| broken(*rule, || simulate_all(seeds))).is_err()
@@ -1070,7 +1090,8 @@ fn a_broken_rule_is_noticed() {
     assert!(unnoticed.is_empty(), "nothing noticed the absence of {unnoticed:?}");
 }
 
-/// `QUORATE_SEEDS=1000..9000 cargo test -p quorate-consensus hunt -- --ignored`
+/// Runs a range of seeds: `QUORATE_SEEDS=1000..9000 cargo test -p quorate-consensus hunt --
+/// --ignored`
 #[test]
 #[ignore = "as long as one likes"]
 fn hunt() {
@@ -1081,7 +1102,8 @@ fn hunt() {
 }
 
 #[test]
-fn a_seed_is_a_run() {
-    let end = |world: World| (world.committed, world.count, world.lease_reads, world.told);
+fn same_seed_gives_same_run() {
+    let end =
+        |world: World| (world.committed, world.count, world.lease_reads, world.acknowledged_writes);
     assert_eq!(end(simulate(11)), end(simulate(11)));
 }

@@ -1,7 +1,6 @@
-//! Messages of the other replicas: which of them count, given what this one has promised and what
-//! its disk can take.
+//! Incoming raft messages, filtered by the follower lease and by disk backpressure.
 
-use super::rules::{GroupRule, kept};
+use super::rules::{GroupRule, enabled};
 use super::{Group, MESSAGE_BYTES_MAX, ReplicaId, wire};
 use bytes::Bytes;
 use quorate_base::ids::Now;
@@ -9,10 +8,10 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{CAMPAIGN_TRANSFER, StateRole};
 
 impl Group {
-    /// Takes a peer's message, received at `now`. What cannot be one is refused with a reason. Its
-    /// entries go on using the message's bytes.
+    /// Processes a peer's message, received at `now`. Returns an error for an invalid message.
+    /// Entries share the message's buffer and are not copied.
     pub fn step(&mut self, message: &Bytes, now: Now) -> Result<(), String> {
-        self.pass(now);
+        self.advance_clock(now);
         if message.len() > MESSAGE_BYTES_MAX {
             return Err(format!("a message of {} bytes is too long", message.len()));
         }
@@ -27,7 +26,8 @@ impl Group {
             && !message.entries.is_empty()
             && self.unsynced_bytes > self.unsynced_bytes_max
         {
-            // As if it were lost: the leader finds out, and sends no more than is acknowledged.
+            // Drop the append. The leader detects the loss, and then sends only as fast as this
+            // replica acknowledges.
             return Ok(());
         }
         if message.msg_type == MessageType::MsgAppend && message.term >= receiver.term {
@@ -42,25 +42,29 @@ impl Group {
             self.raw.raft.leader_id = 0;
         }
         match message.msg_type {
-            // A vote that the leader asked for itself breaks no promise.
+            // The follower lease blocks votes, except in an election that the leader started by a
+            // transfer.
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
-                if self.promise.binds(self.now.mono) && message.context != CAMPAIGN_TRANSFER =>
+                if self.follower_lease.is_active(self.now.mono)
+                    && message.context != CAMPAIGN_TRANSFER =>
             {
                 return Ok(());
             }
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
-                if message.term >= receiver.term && kept(GroupRule::VotersKeepPromises) =>
+                if message.term >= receiver.term
+                    && enabled(GroupRule::VotersHonourFollowerLease) =>
             {
-                self.promise.renew(self.now.mono);
+                self.follower_lease.renew(self.now.mono);
             }
-            MessageType::MsgTimeoutNow if !self.log_is_whole() || self.disk_hangs() => {
+            MessageType::MsgTimeoutNow if !self.log_allows_campaign() || self.is_disk_stalled() => {
                 return Ok(());
             }
             _ => {}
         }
         let from = ReplicaId(message.from);
         let (kind, of_term) = (message.msg_type, message.term);
-        // In other messages the field is the raft crate's.
+        // Appends and their responses carry clock reports in `context`. In other messages the field
+        // belongs to the raft crate.
         let context = match kind {
             MessageType::MsgAppend | MessageType::MsgAppendResponse => {
                 std::mem::take(&mut message.context)
@@ -71,38 +75,39 @@ impl Group {
         if matches!(kind, MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse) {
             self.catch_up(from, kind == MessageType::MsgHeartbeatResponse);
         }
-        self.settle();
-        // Not before: the message may have begun a term.
+        self.after_raft_call();
+        // Record clock reports only after the step, because a new term resets them.
         match kind {
-            MessageType::MsgAppend => self.hearsay.asked(from, &context),
+            MessageType::MsgAppend => self.clock_reports.on_request(from, &context),
             MessageType::MsgAppendResponse
                 if self.raw.raft.state == StateRole::Leader
                     && of_term == self.raw.raft.term
                     && self.latest_members().votes(from) =>
             {
-                self.hearsay.told(from, &context);
+                self.clock_reports.reported(from, &context);
             }
             _ => {}
         }
         match stepped {
-            // An answer of a replica that has left.
+            // `StepPeerNotFound` means a response from a removed replica.
             Ok(()) | Err(raft::Error::StepPeerNotFound) => Ok(()),
             Err(e) => Err(format!("a message of replica {from}: {e}")),
         }
     }
 
-    /// Refuses a leader whose log contradicts what is committed here: the raft crate would take its
-    /// entries for known ones and acknowledge them. It comes to that only after a majority has lost
-    /// the end of its log at once, as it may where nothing is synced before it is acknowledged.
+    /// Rejects an append that conflicts with a locally committed entry. The raft crate would assume
+    /// that the entries match, and acknowledge them. This happens only if a majority lost their log
+    /// tails simultaneously, which is possible when entries are acknowledged before they are
+    /// synced.
     ///
-    /// Terms and commit index are both those of the raft crate's log. The store lags behind it
-    /// until the group is driven: it may still hold a tail that an earlier append replaced.
+    /// The terms and the commit index both come from the raft crate's log. The store lags until the
+    /// next drive, and may still contain a tail that an earlier append replaced.
     fn check_history(&self, append: &Message) -> Result<(), String> {
         let before = (append.index, append.log_term);
         let entries = append.entries.iter().map(|entry| (entry.index, entry.term));
         let log = &self.raw.raft.raft_log;
         let differs = |(index, term): &(u64, u64)| {
-            // The crate's term 0 is that of an entry which it does not have.
+            // The raft crate returns term 0 for an entry that it does not have.
             let ours = log.term(*index).unwrap_or_default();
             *index <= log.committed && ours != 0 && ours != *term
         };

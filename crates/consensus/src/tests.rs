@@ -1,4 +1,5 @@
-//! Groups whose messages arrive at once and in order, for what is easier told than simulated.
+//! Staged scenarios with instant, in-order message delivery, for cases that are easier to construct
+//! than to find by simulation.
 
 use super::rules::broken;
 use super::*;
@@ -7,19 +8,19 @@ use quorate_base::ids::{Millis, NodeId, Now};
 use raft::eraftpb::{Entry, MessageType};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A replica with its disk, which is as durable as the test says.
+/// A replica and its disk, whose syncs the test controls.
 struct Replica {
     group: Group,
-    setup: Setup,
-    /// In the order logged.
+    setup: GroupConfig,
+    /// The durable entries, in write order.
     entries: Vec<(u64, Bytes)>,
     state: Option<Bytes>,
     snapshot: Option<SnapshotMeta>,
     applied: Vec<Committed>,
-    confirmed: Option<Confirmation>,
-    /// What waits for `sync`, while the disk is held.
+    confirmed: Option<ReadIndexTicket>,
+    /// The batches that wait for `sync` while the disk is stalled.
     unsynced: Vec<Persist>,
-    holds_disk: bool,
+    disk_stalled: bool,
 }
 
 impl Replica {
@@ -43,12 +44,12 @@ impl Replica {
     }
 }
 
-/// An entry as a disk gives it back.
-pub(crate) fn payload(logged: &Logged) -> (u64, Bytes) {
+/// Returns an entry's index and on-disk payload.
+pub(crate) fn payload(logged: &LoggedEntry) -> (u64, Bytes) {
     (logged.index, Bytes::from([&logged.head[..], &logged.data].concat()))
 }
 
-/// What a disk answers that has logged these entries, in this order.
+/// Serves `fetch` from `logged`, which lists a disk's entries in write order.
 pub(crate) fn read_back(logged: &[(u64, Bytes)], fetch: Fetch) -> Vec<(u64, Bytes)> {
     let mut log: Vec<&(u64, Bytes)> = Vec::new();
     for entry in logged {
@@ -67,22 +68,22 @@ pub(crate) fn read_back(logged: &[(u64, Bytes)], fetch: Fetch) -> Vec<(u64, Byte
     read
 }
 
-/// A moment at which both clocks of a node say the same.
+/// Returns a time at which the wall and monotonic clocks both read `mono`.
 fn at(mono: u64) -> Now {
     Now { wall: Millis(mono), mono }
 }
 
-/// Replicas on nodes 1, 2, 3, ... of one cluster, and the links between them.
+/// A test cluster with replicas on nodes 1, 2, 3, ... and the links between them.
 struct Cluster {
     mono: u64,
     replicas: BTreeMap<u16, Replica>,
-    /// Links that lose everything.
+    /// Links that drop every message.
     cut: BTreeSet<(u16, u16)>,
-    /// Messages under way, oldest first.
+    /// Messages in flight, oldest first.
     sent: VecDeque<(u16, Envelope)>,
-    snapshots: Vec<(u16, Outgoing)>,
+    snapshots: Vec<(u16, OutgoingSnapshot)>,
     wants_snapshot: Vec<ReplicaId>,
-    /// Whether messages may be refused.
+    /// Whether the test tolerates rejected messages.
     is_damaged: bool,
 }
 
@@ -103,21 +104,21 @@ impl Cluster {
         };
         for node in 1..=nodes {
             let voters = (1..=nodes).map(replica_id).collect();
-            cluster.add(node, Setup::new(replica_id(node), voters, 7));
+            cluster.add(node, GroupConfig::new(replica_id(node), voters, 7));
         }
         cluster
     }
 
-    /// A new cluster that node 1 leads.
-    fn led(nodes: u16) -> Cluster {
+    /// Creates a cluster with node 1 as its leader.
+    fn with_leader(nodes: u16) -> Cluster {
         let mut cluster = Cluster::new(nodes);
         cluster[1].campaign();
-        cluster.settle();
+        cluster.run_until_idle();
         assert!(cluster[1].is_serving());
         cluster
     }
 
-    fn add(&mut self, node: u16, setup: Setup) {
+    fn add(&mut self, node: u16, setup: GroupConfig) {
         let group = Group::new(&setup, Recovered::default(), self.mono).unwrap();
         let replica = Replica {
             group,
@@ -128,7 +129,7 @@ impl Cluster {
             applied: Vec::new(),
             confirmed: None,
             unsynced: Vec::new(),
-            holds_disk: false,
+            disk_stalled: false,
         };
         self.replicas.insert(node, replica);
     }
@@ -137,7 +138,7 @@ impl Cluster {
         self.replicas.get_mut(&node).unwrap()
     }
 
-    /// Stops a replica and starts it again with what is on its disk.
+    /// Restarts a replica from its durable state.
     fn restart(&mut self, node: u16) {
         let mono = self.mono;
         let replica = self.replica(node);
@@ -147,14 +148,14 @@ impl Cluster {
         self.sent.retain(|(from, envelope)| *from != node && envelope.to.node().0 != node);
     }
 
-    /// Carries out what one replica wants done.
+    /// Drives one replica once and processes its output.
     fn drive(&mut self, node: u16) {
         let mono = self.mono;
         let replica = self.replicas.get_mut(&node).unwrap();
         let mut out = Output::default();
         replica.group.drive(at(mono), &mut out);
         replica.unsynced.append(&mut out.persist);
-        if !replica.holds_disk {
+        if !replica.disk_stalled {
             replica.sync();
         }
         for fetch in out.fetches {
@@ -170,20 +171,20 @@ impl Cluster {
         self.snapshots.extend(out.snapshots.drain(..).map(|snapshot| (node, snapshot)));
     }
 
-    /// Carries out all that one replica wants done.
+    /// Drives one replica until it has no more output.
     fn drive_all(&mut self, node: u16) {
         while self[node].has_output() {
             self.drive(node);
         }
     }
 
-    /// Carries out everything until nothing moves any more.
-    fn settle(&mut self) {
-        self.settle_until(|_| false);
+    /// Drives all replicas and delivers messages until the cluster is idle.
+    fn run_until_idle(&mut self) {
+        self.deliver_until(|_| false);
     }
 
-    /// The same, and stops between two messages if `until` says so.
-    fn settle_until(&mut self, until: impl Fn(&Cluster) -> bool) {
+    /// Works like `run_until_idle`, but stops between two messages once `until` returns true.
+    fn deliver_until(&mut self, until: impl Fn(&Cluster) -> bool) {
         loop {
             let nodes: Vec<u16> = self.replicas.keys().copied().collect();
             for node in nodes {
@@ -209,7 +210,8 @@ impl Cluster {
         }
     }
 
-    /// Lets time pass in steps of 10 ms, as far as `until` allows.
+    /// Advances time in 10 ms steps for up to `ms`, stopping early once `until` returns true.
+    /// Returns whether it did.
     fn run_until(&mut self, ms: u64, mut until: impl FnMut(&Cluster) -> bool) -> bool {
         let end = self.mono + ms;
         while self.mono < end && !until(self) {
@@ -218,7 +220,7 @@ impl Cluster {
             for replica in self.replicas.values_mut() {
                 replica.group.tick(at(mono));
             }
-            self.settle();
+            self.run_until_idle();
         }
         until(self)
     }
@@ -242,7 +244,7 @@ impl Cluster {
         self.cut.clear();
     }
 
-    /// What a replica has applied, without the group's own entries.
+    /// Returns the data that a replica has applied, excluding raft's internal entries.
     fn data(&self, node: u16) -> Vec<&[u8]> {
         let applied = self.replicas[&node].applied.iter();
         applied.map(|entry| &entry.data[..]).filter(|data| !data.is_empty()).collect()
@@ -263,14 +265,14 @@ impl std::ops::IndexMut<u16> for Cluster {
 }
 
 #[test]
-fn a_single_replica_commits_what_its_disk_has() {
-    let mut cluster = Cluster::led(1);
-    cluster.replica(1).holds_disk = true;
+fn single_replica_commits_after_sync() {
+    let mut cluster = Cluster::with_leader(1);
+    cluster.replica(1).disk_stalled = true;
     let position = cluster[1].propose(Bytes::from_static(b"a")).unwrap();
-    cluster.settle();
+    cluster.run_until_idle();
     assert!(cluster.data(1).is_empty());
     cluster.replica(1).sync();
-    cluster.settle();
+    cluster.run_until_idle();
     assert_eq!(cluster.data(1), [b"a"]);
     let last = cluster.replicas[&1].applied.last().unwrap();
     assert_eq!(Position { term: last.term, index: last.index }, position);
@@ -278,13 +280,13 @@ fn a_single_replica_commits_what_its_disk_has() {
 
 #[test]
 fn three_replicas_agree() {
-    let mut cluster = Cluster::led(3);
+    let mut cluster = Cluster::with_leader(3);
     assert_eq!(cluster[2].leader(), Some(replica_id(1)));
     assert_eq!(cluster[2].propose(Bytes::from_static(b"b")), None);
     cluster[1].propose(Bytes::from_static(b"a")).unwrap();
-    cluster.settle();
+    cluster.run_until_idle();
     assert_eq!(cluster.data(1), [b"a"]);
-    // Followers hear what is committed with the next heartbeat.
+    // Followers learn the commit index from the next heartbeat.
     cluster.run(200);
     assert_eq!(cluster.data(2), [b"a"]);
     assert_eq!(cluster.data(3), [b"a"]);
@@ -292,11 +294,11 @@ fn three_replicas_agree() {
 
 fn write(cluster: &mut Cluster, node: u16, data: &'static [u8]) -> Position {
     let position = cluster[node].propose(Bytes::from_static(data)).unwrap();
-    cluster.settle();
+    cluster.run_until_idle();
     position
 }
 
-/// The message that replica `from` sends to `to` in `term`.
+/// Builds a message from replica `from` to replica `to` in `term`.
 fn message(kind: MessageType, from: u16, to: u16, term: u64) -> Message {
     let mut message = Message::default();
     message.set_msg_type(kind);
@@ -317,74 +319,74 @@ fn types(cluster: &Cluster) -> Vec<MessageType> {
 }
 
 #[test]
-fn appends_leave_beside_the_sync_and_acknowledgements_after_it() {
-    let mut cluster = Cluster::led(3);
-    (1..=3).for_each(|node| cluster.replica(node).holds_disk = true);
+fn appends_are_sent_before_sync_and_acks_after() {
+    let mut cluster = Cluster::with_leader(3);
+    (1..=3).for_each(|node| cluster.replica(node).disk_stalled = true);
     cluster[1].propose(Bytes::from_static(b"a")).unwrap();
     cluster.drive(1);
     assert_eq!(types(&cluster), [MessageType::MsgAppend; 2]);
-    cluster.settle();
+    cluster.run_until_idle();
     assert!(cluster.sent.is_empty());
-    // The followers are a majority without the leader's own disk.
+    // The two followers form a quorum without the leader's disk.
     cluster.replica(2).sync();
-    cluster.settle();
+    cluster.run_until_idle();
     assert!(cluster.data(1).is_empty());
     cluster.replica(3).sync();
-    cluster.settle();
+    cluster.run_until_idle();
     assert_eq!(cluster.data(1), [b"a"]);
-    // Its own sync does not bring the entry out again.
+    // The leader's own sync does not emit the entry again.
     cluster.replica(1).sync();
-    cluster.settle();
+    cluster.run_until_idle();
     assert_eq!(cluster.data(1), [b"a"]);
 }
 
 #[test]
-fn what_a_leader_applied_ahead_of_its_disk_survives_the_power_of_all() {
-    let mut cluster = Cluster::led(3);
-    cluster.replica(1).holds_disk = true;
+fn entries_applied_before_leader_sync_survive_power_loss() {
+    let mut cluster = Cluster::with_leader(3);
+    cluster.replica(1).disk_stalled = true;
     write(&mut cluster, 1, b"a");
     assert_eq!(cluster.data(1), [b"a"]);
     (1..=3).for_each(|node| cluster.restart(node));
-    cluster.replica(1).holds_disk = false;
+    cluster.replica(1).disk_stalled = false;
     cluster.isolate(2);
     assert!(cluster.run_until(5_000, |c| c.data(1) == [b"a"]));
     assert_eq!(cluster.leader(), Some(3));
 }
 
 #[test]
-fn a_leader_is_ahead_of_its_disk_by_few_bytes_and_no_change_of_members() {
-    let mut cluster = Cluster::led(3);
+fn apply_ahead_stops_at_byte_limit_and_member_change() {
+    let mut cluster = Cluster::with_leader(3);
     cluster[1].unsynced_bytes_max = 4_000;
-    cluster.replica(1).holds_disk = true;
+    cluster.replica(1).disk_stalled = true;
     for _ in 0..20 {
         write(&mut cluster, 1, &[7; 100]);
     }
     assert_eq!(cluster.data(1).len(), 10);
     cluster.replica(1).sync();
-    cluster.settle();
+    cluster.run_until_idle();
     cluster[1].change(MemberChange::AddLearner(replica_id(4))).unwrap();
     write(&mut cluster, 1, b"behind the change");
     assert_eq!(cluster.data(1).len(), 20);
     cluster.replica(1).sync();
-    cluster.settle();
+    cluster.run_until_idle();
     assert_eq!(cluster.data(1).len(), 21);
     assert!(cluster[1].members().contains(replica_id(4)));
 }
 
 #[test]
-fn what_needs_no_disk_waits_for_none() {
-    let mut cluster = Cluster::led(3);
+fn read_index_does_not_wait_for_disk() {
+    let mut cluster = Cluster::with_leader(3);
     cluster.run(300);
-    (1..=3).for_each(|node| cluster.replica(node).holds_disk = true);
+    (1..=3).for_each(|node| cluster.replica(node).disk_stalled = true);
     let mono = cluster.mono;
-    let ticket = cluster[1].confirm(at(mono));
-    cluster.settle();
+    let ticket = cluster[1].request_read_index(at(mono));
+    cluster.run_until_idle();
     assert!(ticket.is_some() && cluster.replicas[&1].confirmed == ticket);
 }
 
 #[test]
-fn a_write_survives_its_leader() {
-    let mut cluster = Cluster::led(3);
+fn write_survives_leader_failure() {
+    let mut cluster = Cluster::with_leader(3);
     write(&mut cluster, 1, b"a");
     cluster.isolate(1);
     assert!(cluster.run_until(3_000, |c| c.leader().is_some_and(|leader| leader != 1)));
@@ -425,15 +427,16 @@ fn a_pause_is_one_tick() {
     let mut ticks = Ticks::new(50, 0);
     assert!(!ticks.due(49));
     assert!(ticks.due(53));
-    // The beat is kept.
+    // A slightly late tick does not shift the schedule.
     assert!(ticks.due(100));
     assert!(ticks.due(5_000));
     assert!(!ticks.due(5_049));
-    // So a leader that slept is still one that was not heard for long, and asks before it serves.
-    let mut cluster = Cluster::led(3);
+    // After a pause, the leader's lease has still expired, although the follower counts only one
+    // tick.
+    let mut cluster = Cluster::with_leader(3);
     let mono = cluster.mono;
-    cluster[1].confirm(at(mono));
-    cluster.settle();
+    cluster[1].request_read_index(at(mono));
+    cluster.run_until_idle();
     assert!(cluster[1].holds_lease(at(mono)));
     assert!(!cluster[1].holds_lease(at(mono + 60_000)));
     cluster[2].tick(at(mono + 60_000));
@@ -441,46 +444,46 @@ fn a_pause_is_one_tick() {
 }
 
 #[test]
-fn a_lease_runs_from_the_asking() {
-    let mut cluster = Cluster::led(3);
+fn lease_starts_when_request_is_sent() {
+    let mut cluster = Cluster::with_leader(3);
     let asked = cluster.mono;
     assert_eq!(cluster[1].lease_until(at(asked)), 0);
-    assert_eq!(cluster[2].confirm(at(1_000)), None);
-    cluster[1].confirm(at(asked));
+    assert_eq!(cluster[2].request_read_index(at(1_000)), None);
+    cluster[1].request_read_index(at(asked));
     cluster.mono += 30;
-    cluster.settle();
+    cluster.run_until_idle();
     let length = cluster.replicas[&1].setup.lease_ms();
     assert_eq!(cluster[1].lease_until(at(asked)), asked + length);
     assert!(cluster[1].holds_lease(at(asked + length - 1)));
     assert!(!cluster[1].holds_lease(at(asked + length)));
-    // Alone it gets none.
+    // An isolated leader cannot renew its lease.
     cluster.isolate(1);
     cluster.mono += 100;
     let mono = cluster.mono;
-    cluster[1].confirm(at(mono));
-    cluster.settle();
+    cluster[1].request_read_index(at(mono));
+    cluster.run_until_idle();
     assert_eq!(cluster[1].lease_until(at(asked)), asked + length);
 }
 
-/// A leader whose virtual machine was paused for three seconds, by clocks that were not. What its
-/// monotonic clock does not see its wall clock tells, once it is corrected; and a wall clock that
-/// is set costs a lease and no more.
+/// Pauses the leader's virtual machine for three seconds. The monotonic clock misses the pause, but
+/// the corrected wall clock reveals it. An ordinary step of the wall clock costs only the current
+/// lease.
 #[test]
 #[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
-fn a_lease_ends_with_either_clock() {
+fn lease_ends_when_clocks_drift_apart() {
     let paused = |ahead: i64| {
-        let mut cluster = Cluster::led(3);
+        let mut cluster = Cluster::with_leader(3);
         let asked = at(cluster.mono);
-        cluster[1].confirm(asked);
-        cluster.settle();
+        cluster[1].request_read_index(asked);
+        cluster.run_until_idle();
         assert!(cluster[1].holds_lease(asked));
         let wall = Millis((asked.wall.0 as i64 + ahead) as u64);
         let held = cluster[1].holds_lease(Now { wall, ..asked });
-        // The next one is counted from here.
+        // The next lease measures drift from the new readings.
         cluster.mono += 20;
         let now = Now { wall, mono: cluster.mono };
-        cluster[1].confirm(now);
-        cluster.settle();
+        cluster[1].request_read_index(now);
+        cluster.run_until_idle();
         assert!(cluster[1].holds_lease(now));
         held
     };
@@ -491,101 +494,101 @@ fn a_lease_ends_with_either_clock() {
 
 #[test]
 #[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
-fn a_read_is_confirmed_by_what_was_asked_after_it() {
+fn read_waits_for_a_later_read_index_request() {
     let later = || {
         let mut lease = Lease::new(100, 10);
-        let (first, sent) = lease.ask(at(1_000));
+        let (first, sent) = lease.request(at(1_000));
         assert!(sent);
-        let (second, sent) = lease.ask(at(1_001));
+        let (second, sent) = lease.request(at(1_001));
         assert!(!sent);
-        assert_eq!(lease.ask(at(1_002)), (second, false));
-        assert_eq!(lease.ask_again(at(1_003)), None);
+        assert_eq!(lease.request(at(1_002)), (second, false));
+        assert_eq!(lease.take_deferred(at(1_003)), None);
         assert_eq!(lease.confirm(first, at(1_004), false), Some(first));
-        let again = lease.ask_again(at(1_004));
+        let again = lease.take_deferred(at(1_004));
         second > first && again == Some(second)
     };
     assert!(later());
-    assert!(!broken(GroupRule::ConfirmationsAreLaterThanReads, later));
+    assert!(!broken(GroupRule::ReadIndexFollowsRead, later));
 }
 
 #[test]
-fn reads_that_wait_are_asked_for_again_when_members_change() {
+fn read_index_is_resent_after_member_change() {
     let mut lease = Lease::new(100, 10);
-    let (first, _) = lease.ask(at(1_000));
-    lease.give_up();
+    let (first, _) = lease.request(at(1_000));
+    lease.revoke();
     assert_eq!(lease.confirm(first, at(1_001), false), None);
-    let again = lease.ask_again(at(1_001)).unwrap();
+    let again = lease.take_deferred(at(1_001)).unwrap();
     assert!(again > first && lease.confirm(again, at(1_002), false) == Some(again));
     assert_eq!(lease.until(at(1_002)), 1_101);
-    // With the term, the reads that wait are sent away.
-    lease.ask(at(1_003));
+    // A new term discards the waiting reads.
+    lease.request(at(1_003));
     lease.reset();
-    assert_eq!((lease.until(at(1_002)), lease.ask_again(at(1_020))), (0, None));
+    assert_eq!((lease.until(at(1_002)), lease.take_deferred(at(1_020))), (0, None));
 }
 
 #[test]
-fn handing_over_is_quick_and_ends_the_lease() {
-    let mut cluster = Cluster::led(3);
+fn transfer_is_immediate_and_ends_the_lease() {
+    let mut cluster = Cluster::with_leader(3);
     let mono = cluster.mono;
-    cluster[1].confirm(at(mono));
-    cluster.settle();
+    cluster[1].request_read_index(at(mono));
+    cluster.run_until_idle();
     assert!(cluster[1].holds_lease(at(mono)));
     assert!(!cluster[1].transfer(replica_id(1)) && !cluster[1].transfer(replica_id(9)));
     assert!(cluster[1].transfer(replica_id(2)));
     assert!(!cluster[1].holds_lease(at(mono)));
     assert_eq!(cluster[1].propose(Bytes::from_static(b"a")), None);
-    cluster.settle();
-    // Whatever the voters promised, without a tick.
+    cluster.run_until_idle();
+    // The transfer needs no tick, despite the follower leases.
     assert_eq!(cluster.leader(), Some(2));
     assert!(!cluster[1].is_serving());
 }
 
 #[test]
-fn a_term_that_told_a_successor_has_no_lease() {
-    let mut cluster = Cluster::led(3);
+fn timeout_now_disables_lease_for_the_term() {
+    let mut cluster = Cluster::with_leader(3);
     cluster.cut.insert((1, 2));
     let term = cluster[1].term();
     assert!(cluster[1].transfer(replica_id(2)));
-    cluster.settle();
+    cluster.run_until_idle();
     cluster.heal();
     cluster.run(700);
     assert!(!cluster[1].is_transferring() && cluster[1].term() == term);
     let mono = cluster.mono;
-    let ticket = cluster[1].confirm(at(mono));
-    cluster.settle();
-    // Reads are confirmed one by one, for the word may still arrive.
+    let ticket = cluster[1].request_read_index(at(mono));
+    cluster.run_until_idle();
+    // Each read needs a ReadIndex request, because the lost `MsgTimeoutNow` could still arrive.
     assert!(ticket.is_some() && cluster.replicas[&1].confirmed == ticket);
     assert!(!cluster[1].holds_lease(at(mono)));
 }
 
 #[test]
-fn a_successor_that_was_not_told_takes_no_lease_away() {
-    let mut cluster = Cluster::led(3);
+fn lease_resumes_if_transfer_aborts_before_timeout_now() {
+    let mut cluster = Cluster::with_leader(3);
     cluster.isolate(2);
     write(&mut cluster, 1, b"a");
     assert!(cluster[1].transfer(replica_id(2)));
     let mono = cluster.mono;
-    cluster[1].confirm(at(mono));
-    cluster.settle();
+    cluster[1].request_read_index(at(mono));
+    cluster.run_until_idle();
     assert!(!cluster[1].holds_lease(at(mono)));
     cluster.run(700);
     assert!(!cluster[1].is_transferring());
     let mono = cluster.mono;
-    cluster[1].confirm(at(mono));
-    cluster.settle();
+    cluster[1].request_read_index(at(mono));
+    cluster.run_until_idle();
     assert!(cluster[1].holds_lease(at(mono)));
 }
 
-/// Whether replica 2 keeps its promise to the leader although a stray message of a later term made
-/// it forget the leader.
+/// Replica 2 must honour its follower lease even after a stray message with a higher term makes it
+/// forget the leader.
 #[test]
 #[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
-fn a_voter_keeps_its_promise_over_terms() {
+fn follower_lease_survives_term_change() {
     let keeps = || {
-        let mut cluster = Cluster::led(3);
+        let mut cluster = Cluster::with_leader(3);
         let mono = cluster.mono;
-        cluster[1].confirm(at(mono));
-        cluster.settle();
+        cluster[1].request_read_index(at(mono));
+        cluster.run_until_idle();
         step(&mut cluster, 2, &message(MessageType::MsgRequestVoteResponse, 3, 2, 5)).unwrap();
         let mut vote = message(MessageType::MsgRequestVote, 3, 2, 6);
         (vote.index, vote.log_term) = (99, 5);
@@ -595,17 +598,17 @@ fn a_voter_keeps_its_promise_over_terms() {
         types(&cluster).is_empty()
     };
     assert!(keeps());
-    assert!(!broken(GroupRule::VotersKeepPromises, keeps));
+    assert!(!broken(GroupRule::VotersHonourFollowerLease, keeps));
 }
 
 #[test]
 #[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
-fn a_voter_keeps_a_promise_that_it_forgot() {
+fn follower_lease_survives_restart() {
     let keeps = || {
-        let mut cluster = Cluster::led(3);
+        let mut cluster = Cluster::with_leader(3);
         let mono = cluster.mono;
-        cluster[1].confirm(at(mono));
-        cluster.settle();
+        cluster[1].request_read_index(at(mono));
+        cluster.run_until_idle();
         cluster.restart(2);
         cluster[2].campaign();
         let mut vote = message(MessageType::MsgRequestVote, 3, 2, 6);
@@ -616,16 +619,16 @@ fn a_voter_keeps_a_promise_that_it_forgot() {
         types(&cluster).is_empty()
     };
     assert!(keeps());
-    assert!(!broken(GroupRule::RestartedVotersKeepPromises, keeps));
+    assert!(!broken(GroupRule::RestartRenewsFollowerLease, keeps));
 }
 
 #[test]
-fn a_sole_replica_serves_as_soon_as_it_restarts() {
-    let mut cluster = Cluster::led(1);
+fn single_voter_serves_immediately_after_restart() {
+    let mut cluster = Cluster::with_leader(1);
     write(&mut cluster, 1, b"a");
     cluster.restart(1);
     cluster[1].campaign();
-    cluster.settle();
+    cluster.run_until_idle();
     assert!(cluster[1].is_serving());
     assert_eq!(cluster.data(1), [b"a"]);
 }
@@ -647,8 +650,8 @@ fn a_vote_is_remembered() {
 }
 
 #[test]
-fn everybody_restarts_and_nothing_is_lost() {
-    let mut cluster = Cluster::led(3);
+fn writes_survive_restart_of_all_replicas() {
+    let mut cluster = Cluster::with_leader(3);
     write(&mut cluster, 1, b"a");
     write(&mut cluster, 1, b"b");
     (1..=3).for_each(|node| cluster.restart(node));
@@ -657,9 +660,9 @@ fn everybody_restarts_and_nothing_is_lost() {
     assert_eq!(cluster.data(leader), [b"a", b"b"]);
 }
 
-/// Replica 3 is cut off until the leader has nothing but a snapshot for it.
+/// Returns a cluster in which replica 3 lags so far that only a snapshot can catch it up.
 fn behind() -> Cluster {
-    let mut cluster = Cluster::led(3);
+    let mut cluster = Cluster::with_leader(3);
     cluster.isolate(3);
     write(&mut cluster, 1, b"a");
     write(&mut cluster, 1, b"b");
@@ -679,8 +682,8 @@ fn behind() -> Cluster {
 }
 
 #[test]
-fn what_everybody_has_leaves_memory() {
-    let mut cluster = Cluster::led(3);
+fn replicated_entries_are_evicted() {
+    let mut cluster = Cluster::with_leader(3);
     (1..=3).for_each(|node| cluster[node].retain_bytes = 256);
     let write_some = |cluster: &mut Cluster| {
         for _ in 0..100 {
@@ -691,7 +694,7 @@ fn what_everybody_has_leaves_memory() {
     write_some(&mut cluster);
     assert!(cluster[1].log_bytes() <= 256 && cluster[2].log_bytes() <= 4 * 256);
     assert!(cluster[2].log_bytes() > 256, "followers keep more");
-    // A leader keeps more while a follower lacks it. The rest comes from its disk.
+    // The leader retains more while a follower lags, and reads older entries from disk.
     cluster.isolate(3);
     write_some(&mut cluster);
     assert!((257..=4 * 256).contains(&cluster[1].log_bytes()));
@@ -701,7 +704,7 @@ fn what_everybody_has_leaves_memory() {
     assert_eq!(cluster.data(3), cluster.data(1));
     write_some(&mut cluster);
     assert!(cluster[1].log_bytes() <= 256);
-    // Nor is anything lost to a restart.
+    // Evicted entries survive a restart.
     (1..=3).for_each(|node| cluster.restart(node));
     assert!(cluster.run_until(3_000, |c| c.leader().is_some()));
     let leader = cluster.leader().unwrap();
@@ -709,8 +712,8 @@ fn what_everybody_has_leaves_memory() {
 }
 
 #[test]
-fn a_snapshot_on_offer_is_not_sent_while_the_disk_has_the_entries() {
-    let mut cluster = Cluster::led(3);
+fn catch_up_prefers_disk_entries_to_snapshot() {
+    let mut cluster = Cluster::with_leader(3);
     cluster[1].retain_bytes = 0;
     cluster.isolate(3);
     for _ in 0..100 {
@@ -720,14 +723,14 @@ fn a_snapshot_on_offer_is_not_sent_while_the_disk_has_the_entries() {
     cluster[1].offer_snapshot(meta, Bytes::new());
     assert_eq!(cluster[1].log_bytes(), 0);
     cluster.heal();
-    // Acknowledgements set the pace, not heartbeats.
+    // Catch-up is paced by acknowledgements, not by heartbeats.
     cluster.run(200);
     assert!(cluster.wants_snapshot.is_empty() && cluster.snapshots.is_empty());
     assert!(cluster.data(3) == cluster.data(1));
 }
 
 #[test]
-fn an_old_snapshot_will_do_if_the_disk_continues_it() {
+fn old_snapshot_is_used_if_disk_log_continues_it() {
     let mut cluster = behind();
     let (_, outgoing) = cluster.snapshots.pop().unwrap();
     cluster.wants_snapshot.clear();
@@ -746,15 +749,15 @@ fn an_old_snapshot_will_do_if_the_disk_continues_it() {
 
 #[test]
 #[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
-fn what_a_snapshot_has_replaced_on_disk_is_sent_to_no_follower() {
+fn entries_replaced_by_snapshot_are_never_sent() {
     let applies_remains = || {
-        let mut cluster = Cluster::led(5);
+        let mut cluster = Cluster::with_leader(5);
         cluster.run(200);
         [1, 5].into_iter().for_each(|node| cluster.isolate(node));
         write(&mut cluster, 1, b"never committed");
         assert!(cluster.run_until(3_000, |c| c.leader().is_some_and(|leader| leader != 1)));
         let leader = cluster.leader().unwrap();
-        // Replica 1 dies with a snapshot on its disk, before its log knows of that.
+        // Replica 1 crashes after storing a snapshot but before recording it in its log.
         cluster.replica(1).snapshot = cluster[leader].snapshot_meta();
         cluster.restart(1);
         cluster.heal();
@@ -768,39 +771,39 @@ fn what_a_snapshot_has_replaced_on_disk_is_sent_to_no_follower() {
         !cluster.data(5).is_empty()
     };
     assert!(!applies_remains());
-    assert!(broken(GroupRule::RemainsAreNotFetched, applies_remains));
+    assert!(broken(GroupRule::StaleEntriesAreNotFetched, applies_remains));
 }
 
 #[test]
-fn who_lacks_entries_gets_a_snapshot() {
+fn lagging_follower_receives_snapshot() {
     let mut cluster = behind();
     let (_, outgoing) = cluster.snapshots.pop().unwrap();
     assert_eq!((outgoing.to, &outgoing.token[..]), (replica_id(3), &b"the bulk"[..]));
-    // The first time the bulk does not arrive.
+    // The first snapshot transfer fails.
     cluster[1].report_snapshot(outgoing.to, false);
     cluster.run(300);
     let (_, outgoing) = cluster.snapshots.pop().unwrap();
     let mono = cluster.mono;
     cluster[3].step(&outgoing.message, at(mono)).unwrap();
     cluster[1].report_snapshot(outgoing.to, true);
-    cluster.settle();
+    cluster.run_until_idle();
     let installed = cluster.replicas[&3].snapshot.clone().unwrap();
     assert_eq!(installed.index, outgoing.index);
     assert_eq!(cluster[3].applied_index(), outgoing.index);
     write(&mut cluster, 1, b"c");
     cluster.run(300);
     assert_eq!(cluster.data(3), [b"c"]);
-    // And from its disk.
+    // The replica also recovers from the installed snapshot.
     cluster.restart(3);
     cluster.run(300);
     assert_eq!(cluster[3].applied_index(), cluster[1].applied_index());
 }
 
 #[test]
-fn who_installs_a_snapshot_stands_for_nothing() {
+fn replica_does_not_campaign_during_snapshot_install() {
     let mut cluster = behind();
     let (_, outgoing) = cluster.snapshots.pop().unwrap();
-    cluster.replica(3).holds_disk = true;
+    cluster.replica(3).disk_stalled = true;
     let mono = cluster.mono;
     cluster[3].step(&outgoing.message, at(mono)).unwrap();
     cluster.drive(3);
@@ -816,21 +819,21 @@ fn who_installs_a_snapshot_stands_for_nothing() {
 }
 
 #[test]
-fn a_member_learns_votes_and_leaves() {
-    let mut cluster = Cluster::led(3);
+fn members_are_added_promoted_and_removed() {
+    let mut cluster = Cluster::with_leader(3);
     write(&mut cluster, 1, b"a");
     let voters = (1..=3).map(replica_id).collect();
     let newcomer = ReplicaId::new(NodeId(4), 2);
-    cluster.add(4, Setup::new(newcomer, voters, 1));
+    cluster.add(4, GroupConfig::new(newcomer, voters, 1));
     assert_eq!(cluster[1].change(MemberChange::Promote(newcomer)), None);
     assert_eq!(cluster[1].change(MemberChange::Remove(replica_id(1))), None);
     let mono = cluster.mono;
-    cluster[1].confirm(at(mono));
-    cluster.settle();
+    cluster[1].request_read_index(at(mono));
+    cluster.run_until_idle();
     assert!(cluster[1].change(MemberChange::AddLearner(newcomer)).is_some());
-    // One at a time.
+    // Only one change may be pending.
     assert_eq!(cluster[1].change(MemberChange::Remove(replica_id(3))), None);
-    cluster.settle();
+    cluster.run_until_idle();
     assert!(!cluster[1].holds_lease(at(mono)), "the lease was given by others");
     cluster.run(300);
     assert_eq!(cluster.data(4), [b"a"]);
@@ -842,19 +845,19 @@ fn a_member_learns_votes_and_leaves() {
     assert_eq!((cluster[1].members(), cluster[4].members()), (&members, &members));
     assert_eq!(cluster[1].snapshot_meta().unwrap().members, members);
     assert_eq!(cluster[1].progress().len(), 3);
-    // A replica that left cannot disturb.
+    // A removed replica cannot disrupt the group.
     let term = cluster[1].term();
     cluster.run(3_000);
     assert_eq!((cluster.leader(), cluster[1].term()), (Some(1), term));
 }
 
-/// Has the leader take all steps towards a group with these replicas. Tells whether it got there.
-fn renew(cluster: &mut Cluster, ids: &[ReplicaId]) -> bool {
+/// Makes the leader run all replacement steps for `ids`. Returns whether the replacement completed.
+fn replace_replicas(cluster: &mut Cluster, ids: &[ReplicaId]) -> bool {
     let is_renewed = |members: &Members| {
         let replaced = |id: &ReplicaId| members.of_node(id.node()) == [*id] && members.votes(*id);
         !members.is_joint() && ids.iter().all(replaced)
     };
-    // Four steps each, and some for a leader to be found.
+    // Allow four steps per replica, plus time to elect a leader.
     for _ in 0..10 * ids.len() {
         cluster.run(300);
         let Some(leader) = cluster.leader() else { continue };
@@ -862,29 +865,29 @@ fn renew(cluster: &mut Cluster, ids: &[ReplicaId]) -> bool {
             cluster.run(300);
             return true;
         }
-        renew_once(cluster, leader, ids);
+        step_replacement(cluster, leader, ids);
     }
     false
 }
 
-fn renew_once(cluster: &mut Cluster, leader: u16, ids: &[ReplicaId]) {
+fn step_replacement(cluster: &mut Cluster, leader: u16, ids: &[ReplicaId]) {
     let change = ids.iter().find_map(|id| cluster[leader].replacement(*id));
     change.and_then(|change| cluster[leader].change(change));
 }
 
-/// What a node comes back with that lost its disk: a replica with nothing, under the next id.
+/// Restarts `node` with an empty disk and the next replica id, which is returned.
 fn lose_disk(cluster: &mut Cluster, node: u16) -> ReplicaId {
     let old = cluster.replicas[&node].setup.clone();
     let new = ReplicaId::new(NodeId(node), old.id.generation() + 1);
     cluster.sent.retain(|(from, envelope)| *from != node && envelope.to.node().0 != node);
-    cluster.add(node, Setup { id: new, ..old });
+    cluster.add(node, GroupConfig { id: new, ..old });
     new
 }
 
-/// A minority loses its disks, and loses them again twice after so many steps of the renewal. Tells
-/// whether the group goes on and has every replica replaced.
-fn outlives_disks_lost_again(replicas: u16, steps: usize) -> bool {
-    let mut cluster = Cluster::led(replicas);
+/// Erases the disks of a minority, runs `steps` replacement steps, then erases the same disks twice
+/// more. Returns whether the group keeps serving and replaces every lost replica.
+fn survives_repeated_disk_loss(replicas: u16, steps: usize) -> bool {
+    let mut cluster = Cluster::with_leader(replicas);
     write(&mut cluster, 1, b"a");
     let nodes: Vec<u16> = (replicas / 2 + 2..=replicas).collect();
     let lose = |cluster: &mut Cluster| -> Vec<ReplicaId> {
@@ -892,14 +895,16 @@ fn outlives_disks_lost_again(replicas: u16, steps: usize) -> bool {
     };
     let mut ids = lose(&mut cluster);
     for _ in 0..steps {
-        renew_once(&mut cluster, 1, &ids);
+        step_replacement(&mut cluster, 1, &ids);
         cluster.run(100);
     }
     ids = lose(&mut cluster);
-    renew_once(&mut cluster, 1, &ids);
+    step_replacement(&mut cluster, 1, &ids);
     cluster.run(100);
     ids = lose(&mut cluster);
-    if cluster[1].propose(Bytes::from_static(b"b")).is_none() || !renew(&mut cluster, &ids) {
+    if cluster[1].propose(Bytes::from_static(b"b")).is_none()
+        || !replace_replicas(&mut cluster, &ids)
+    {
         return false;
     }
     for node in 1..=replicas {
@@ -914,96 +919,104 @@ fn outlives_disks_lost_again(replicas: u16, steps: usize) -> bool {
 
 #[test]
 #[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
-fn disks_lost_again_at_any_step_leave_a_group_that_serves() {
+fn group_survives_disk_loss_at_every_replacement_step() {
     for replicas in [3, 5, 7] {
         let all = 4 * usize::from(replicas / 2) + 1;
         for steps in 0..all {
             assert!(
-                outlives_disks_lost_again(replicas, steps),
+                survives_repeated_disk_loss(replicas, steps),
                 "{replicas} replicas, {steps} steps"
             );
         }
     }
-    // As one voter more first: three of four are asked for, and two are there.
-    assert!(!broken(GroupRule::ReplacedInOneChange, || outlives_disks_lost_again(3, 2)));
+    // With the replacement added as a fourth voter, the quorum is three but only two replicas are
+    // intact.
+    assert!(!broken(GroupRule::ReplacedInOneChange, || survives_repeated_disk_loss(3, 2)));
 }
 
 #[test]
-fn a_joint_configuration_is_left_by_whoever_leads() {
+fn any_leader_leaves_joint_configuration() {
     for restarts in [false, true] {
-        let mut cluster = Cluster::led(3);
+        let mut cluster = Cluster::with_leader(3);
         write(&mut cluster, 1, b"a");
         let new = lose_disk(&mut cluster, 3);
-        renew_once(&mut cluster, 1, &[new]);
+        step_replacement(&mut cluster, 1, &[new]);
         cluster.run(300);
-        renew_once(&mut cluster, 1, &[new]);
-        cluster.settle_until(|cluster| cluster[1].members().is_joint());
+        step_replacement(&mut cluster, 1, &[new]);
+        cluster.deliver_until(|cluster| cluster[1].members().is_joint());
         let joint = cluster[1].members().clone();
         assert_eq!(joint.outgoing, (1..=3).map(replica_id).collect::<Vec<ReplicaId>>());
         assert_eq!(joint.voters, [replica_id(1), replica_id(2), new]);
         assert_eq!(joint.of_node(NodeId(3)), [replica_id(3), new]);
-        // No change fits, and the leader does not hand over to the replica that leaves.
+        // During a joint configuration, the leader rejects other changes and transfers to the
+        // outgoing voter.
         assert_eq!(cluster[1].change(MemberChange::AddLearner(replica_id(9))), None);
         assert!(!cluster[1].transfer(replica_id(3)));
-        // What it says to others is lost, and then the new replica again.
+        // The leader's messages are dropped, and then the new replica loses its disk again.
         cluster.isolate(1);
-        cluster.settle();
+        cluster.run_until_idle();
         let newer = lose_disk(&mut cluster, 3);
         cluster.run(2_000);
         if restarts {
             (1..=2).for_each(|node| cluster.restart(node));
         }
         cluster.heal();
-        assert!(renew(&mut cluster, &[newer]), "restarts: {restarts}");
+        assert!(replace_replicas(&mut cluster, &[newer]), "restarts: {restarts}");
         let members = Members::of([replica_id(1), replica_id(2), newer]);
         assert_eq!(cluster[3].members(), &members);
         assert_eq!(cluster.data(3), [b"a"]);
     }
 }
 
-/// A replica was replaced, and those that know are restarted: they must not go on asking the one that
-/// has left, for another disk may be lost then.
+/// The remaining replicas restart after a replacement. They must not count the removed voter, or
+/// one more lost disk would cost them their quorum.
 #[test]
 #[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
-fn voters_that_left_are_not_asked_after_a_restart() {
+fn removed_voters_do_not_count_after_restart() {
     let serves = || {
-        let mut cluster = Cluster::led(3);
+        let mut cluster = Cluster::with_leader(3);
         write(&mut cluster, 1, b"a");
         let new = lose_disk(&mut cluster, 2);
-        assert!(renew(&mut cluster, &[new]));
+        assert!(replace_replicas(&mut cluster, &[new]));
         (1..=2).for_each(|node| cluster.restart(node));
         let other = lose_disk(&mut cluster, 3);
-        renew(&mut cluster, &[other]) && cluster.data(3) == [b"a"]
+        replace_replicas(&mut cluster, &[other]) && cluster.data(3) == [b"a"]
     };
     assert!(serves());
-    assert!(!broken(GroupRule::ChangesAreConcluded, serves));
+    assert!(!broken(GroupRule::NoopFollowsVoterChange, serves));
 }
 
-/// Two of three disks are lost for good, and the operator lets the third replica go on alone.
+/// Two of three disks are lost permanently, and the operator makes the third replica the only
+/// voter.
 #[test]
-fn a_survivor_of_a_lost_majority_goes_on_alone() {
+fn unsafe_recovery_makes_survivor_the_only_voter() {
     for is_joint in [false, true] {
-        let mut cluster = Cluster::led(3);
+        let mut cluster = Cluster::with_leader(3);
         write(&mut cluster, 1, b"a");
         let mut others = [replica_id(2), replica_id(3)];
         if is_joint {
             others[1] = lose_disk(&mut cluster, 3);
-            renew_once(&mut cluster, 1, &others[1..]);
+            step_replacement(&mut cluster, 1, &others[1..]);
             cluster.run(300);
-            renew_once(&mut cluster, 1, &others[1..]);
-            cluster.settle_until(|cluster| cluster[1].members().is_joint());
+            step_replacement(&mut cluster, 1, &others[1..]);
+            cluster.deliver_until(|cluster| cluster[1].members().is_joint());
             cluster.sent.clear();
         }
         let ids = [lose_disk(&mut cluster, 2), lose_disk(&mut cluster, 3)];
         let lost = [NodeId(2), NodeId(3)];
         let replica = cluster.replica(1);
         if is_joint {
-            // That it was to be left did not get to the disk.
+            // The entry that leaves the joint configuration never reached the disk.
             replica.entries.pop();
         }
-        // With one other node a majority is there, and nothing is to be done.
-        assert!(survive(&replica.setup, replica.recovered(), &lost[..1]).unwrap().is_none());
-        let survivor = survive(&replica.setup, replica.recovered(), &lost).unwrap().unwrap();
+        // With only one node lost, a quorum remains and no recovery is needed.
+        assert!(
+            plan_unsafe_recovery(&replica.setup, replica.recovered(), &lost[..1])
+                .unwrap()
+                .is_none()
+        );
+        let survivor =
+            plan_unsafe_recovery(&replica.setup, replica.recovered(), &lost).unwrap().unwrap();
         assert_eq!(
             (&survivor.others[..], survivor.entries.len()),
             (&others[..], 2 + usize::from(is_joint))
@@ -1016,8 +1029,8 @@ fn a_survivor_of_a_lost_majority_goes_on_alone() {
         assert_eq!(cluster[1].members().voters, [replica_id(1)]);
         assert_eq!(cluster.data(1), [b"a"]);
         write(&mut cluster, 1, b"b");
-        // The others come back as after any lost disk, and it is a group again.
-        assert!(renew(&mut cluster, &ids));
+        // The other nodes rejoin as after any disk loss, which restores fault tolerance.
+        assert!(replace_replicas(&mut cluster, &ids));
         assert_eq!(cluster.data(3), [b"a", b"b"]);
         cluster.isolate(1);
         assert!(cluster.run_until(5_000, |c| c.leader().is_some_and(|leader| leader != 1)));
@@ -1026,45 +1039,46 @@ fn a_survivor_of_a_lost_majority_goes_on_alone() {
 
 #[test]
 fn a_majority_that_is_lost_is_not_replaced() {
-    let mut cluster = Cluster::led(3);
+    let mut cluster = Cluster::with_leader(3);
     write(&mut cluster, 1, b"a");
     let ids = [lose_disk(&mut cluster, 2), lose_disk(&mut cluster, 3)];
     let (known, members) = (cluster[1].commit_index(), cluster[1].members().clone());
-    assert!(!renew(&mut cluster, &ids));
+    assert!(!replace_replicas(&mut cluster, &ids));
     assert_eq!((cluster[1].commit_index(), cluster[1].members()), (known, &members));
     assert_eq!((cluster[2].last_index(), cluster[3].last_index()), (0, 0));
 }
 
 #[test]
-fn a_group_asks_for_what_it_lacks_only() {
-    let mut cluster = Cluster::led(3);
+fn replacement_proposes_only_needed_changes() {
+    let mut cluster = Cluster::with_leader(3);
     cluster.run(300);
     cluster.isolate(3);
     let of = |node, generation| ReplicaId::new(NodeId(node), generation);
-    // Nothing to do, a node without a part, an id of before.
+    // No change is due for a current member or for a node without a replica, nor later for an
+    // outdated id.
     assert_eq!(cluster[1].replacement(replica_id(3)), None);
     assert_eq!(cluster[1].replacement(of(4, 1)), None);
     assert_eq!(cluster[1].replacement(of(3, 2)), Some(MemberChange::AddLearner(of(3, 2))));
     assert!(cluster[1].change(MemberChange::AddLearner(of(3, 2))).is_some());
     cluster.run(300);
     assert_eq!(cluster[1].replacement(of(3, 1)), None);
-    // It is not there, so it does not catch up and is given no vote, nor the lead.
+    // The learner is not running, so it never catches up and cannot become a voter or the leader.
     assert_eq!(cluster[1].replacement(of(3, 2)), None);
     assert!(!cluster[1].transfer(of(3, 2)) && !cluster[1].is_transferring());
-    // The next one learns in its place.
+    // The node's next id replaces the abandoned learner.
     assert_eq!(cluster[1].replacement(of(3, 5)), Some(MemberChange::AddLearner(of(3, 5))));
     assert!(cluster[1].change(MemberChange::AddLearner(of(3, 5))).is_some());
     cluster.run(300);
     assert_eq!(cluster[1].replacement(of(3, 5)), Some(MemberChange::Remove(of(3, 2))));
-    // A leader does not take part in its own removal.
+    // A leader does not propose its own removal.
     let own = MemberChange::Replace { old: replica_id(1), new: of(3, 5) };
     assert_eq!(cluster[1].change(own), None);
 }
 
-/// A machine went down and took the end of a log along, acknowledged entries among it.
+/// A machine crash loses the tail of a log, including acknowledged entries.
 #[test]
-fn who_lost_the_end_of_its_log_comes_back_under_another_name() {
-    let mut cluster = Cluster::led(3);
+fn replica_with_lost_log_tail_rejoins_under_new_id() {
+    let mut cluster = Cluster::with_leader(3);
     write(&mut cluster, 1, b"a");
     cluster.isolate(3);
     write(&mut cluster, 1, b"b");
@@ -1073,12 +1087,11 @@ fn who_lost_the_end_of_its_log_comes_back_under_another_name() {
     assert_eq!(cluster[2].last_index() + 1, lost.0, "b is acknowledged by what forgot it");
 
     let renamed = ReplicaId::new(NodeId(2), 5);
-    let setup = Setup { id: renamed, ..cluster.replica(2).setup.clone() };
+    let setup = GroupConfig { id: renamed, ..cluster.replica(2).setup.clone() };
     cluster[2].rename(&setup).unwrap();
     cluster.replica(2).setup = setup;
     assert_eq!(cluster[2].id(), renamed);
-    // Alone with the one that missed the end, it elects no leader: the acknowledged entry is at 1
-    // only.
+    // Replicas 2 and 3 must not elect a leader, because only replica 1 has the acknowledged entry.
     cluster.heal();
     cluster.isolate(1);
     let term = cluster[3].term();
@@ -1089,21 +1102,22 @@ fn who_lost_the_end_of_its_log_comes_back_under_another_name() {
     cluster.run(3_000);
     let leader = cluster.leader().unwrap();
     assert_ne!(leader, 2);
-    assert!(renew(&mut cluster, &[renamed]));
+    assert!(replace_replicas(&mut cluster, &[renamed]));
     assert_eq!(cluster.data(2), [b"a", b"b"]);
     let members = Members::of([replica_id(1), renamed, replica_id(3)]);
     assert_eq!((cluster[leader].members(), cluster[2].members()), (&members, &members));
-    // It votes and acknowledges like any other.
+    // The renamed replica now counts towards the quorum.
     cluster.isolate(leader);
     cluster.run(5_000);
     let next = [1, 3].into_iter().find(|node| *node != leader).unwrap();
     assert!([2, next].iter().any(|node| cluster[*node].is_serving()));
 }
 
-/// A majority lost the end of its log at once, and went on without what this replica committed.
+/// A majority lost their log tails simultaneously, and continued without an entry that this replica
+/// has committed.
 #[test]
-fn a_history_that_contradicts_what_is_committed_is_refused() {
-    let mut cluster = Cluster::led(3);
+fn append_conflicting_with_committed_entry_is_rejected() {
+    let mut cluster = Cluster::with_leader(3);
     write(&mut cluster, 1, b"a");
     write(&mut cluster, 1, b"b");
     cluster.run(300);
@@ -1117,16 +1131,16 @@ fn a_history_that_contradicts_what_is_committed_is_refused() {
     let mut probe = message(MessageType::MsgAppend, 1, 2, term + 1);
     (probe.index, probe.log_term) = (end, term + 1);
     assert!(step(&mut cluster, 2, &probe).unwrap_err().contains("lost entry"));
-    // What is known is not in the way.
+    // An append that matches the committed log is accepted.
     probe.log_term = term;
     assert_eq!(step(&mut cluster, 2, &probe), Ok(()));
 }
 
-/// A leader that was cut off comes back with a tail that the group replaced. The appends that take
-/// the tail away and commit what stands in its place may arrive before the group is driven.
+/// An isolated leader rejoins with an uncommitted tail. The appends that overwrite the tail and
+/// commit its replacement may arrive before the next drive.
 #[test]
-fn a_replaced_tail_is_no_lost_entry() {
-    let mut cluster = Cluster::led(3);
+fn overwritten_uncommitted_tail_is_not_a_conflict() {
+    let mut cluster = Cluster::with_leader(3);
     write(&mut cluster, 1, b"a");
     cluster.run(300);
     cluster.isolate(1);
@@ -1144,7 +1158,7 @@ fn a_replaced_tail_is_no_lost_entry() {
     second.mut_entries().push(of_next_term(end + 3, term + 1));
     assert_eq!(step(&mut cluster, 1, &first), Ok(()));
     assert_eq!(step(&mut cluster, 1, &second), Ok(()), "the group was not driven in between");
-    // Before and after it is driven, an entry that is truly lost is noticed.
+    // A real conflict with a committed entry is detected both before and after the drive.
     let mut lost = message(MessageType::MsgAppend, 2, 1, term + 2);
     (lost.index, lost.log_term) = (end + 1, term + 1);
     lost.mut_entries().push(of_next_term(end + 2, term + 2));
@@ -1155,15 +1169,16 @@ fn a_replaced_tail_is_no_lost_entry() {
 }
 
 #[test]
-fn who_leads_while_removed_steps_down() {
-    let mut cluster = Cluster::led(3);
+fn removed_leader_steps_down() {
+    let mut cluster = Cluster::with_leader(3);
     cluster.run(300);
-    // The removal reaches all replicas, but none hears that it is committed.
+    // The removal reaches all replicas, but none learns that it is committed.
     cluster.cut.extend([(2, 1), (3, 1)]);
     assert!(cluster[1].change(MemberChange::Remove(replica_id(2))).is_some());
-    cluster.settle();
+    cluster.run_until_idle();
     cluster.isolate(1);
-    // Time passes for replica 2, and for 3 until it votes: so 2 leads, and commits its removal.
+    // Tick replica 3 only until it can vote, so that replica 2 wins the election and commits its
+    // own removal.
     let term = cluster[2].term();
     for tick in 1..=40 {
         cluster.mono += 50;
@@ -1172,7 +1187,7 @@ fn who_leads_while_removed_steps_down() {
         if tick <= 10 {
             cluster[3].tick(at(mono));
         }
-        cluster.settle();
+        cluster.run_until_idle();
     }
     assert!(cluster[2].term() > term && !cluster[2].members().votes(replica_id(2)));
     assert_eq!(cluster[2].role(), Role::Follower);
@@ -1182,7 +1197,7 @@ fn who_leads_while_removed_steps_down() {
     assert!(cluster.leader().is_some_and(|leader| leader != 2));
 }
 
-/// An entry of `term` after one of `before`, as a disk gives it back.
+/// Returns the on-disk form of an entry in `term` whose predecessor has the term `before`.
 fn on_disk(index: u64, term: u64, before: u64) -> (u64, Bytes) {
     let entry = Entry { term, ..Entry::default() };
     (index, Bytes::from([&log::head(&entry, before)[..], b"data"].concat()))
@@ -1196,13 +1211,14 @@ fn recover(snapshot: Option<(u64, u64)>, entries: &[(u64, Bytes)]) -> (Vec<(u64,
 }
 
 #[test]
-fn a_log_is_a_chain() {
+fn recovery_follows_the_entry_chain() {
     let log = [on_disk(1, 1, 0), on_disk(2, 1, 1), on_disk(3, 2, 1)];
     assert_eq!(recover(None, &log), (vec![(1, 1), (2, 1), (3, 2)], 3));
-    // A later entry replaces those from its index on.
+    // A later write to an index replaces the entries from that index onwards.
     let replaced = [&log[..], &[on_disk(2, 3, 1)]].concat();
     assert_eq!(recover(None, &replaced), (vec![(1, 1), (2, 3)], 2));
-    // What leads up to a snapshot is kept for others, what follows it is the log.
+    // Entries that chain up to a snapshot are kept for followers, and entries after it form the
+    // log.
     assert_eq!(recover(Some((2, 1)), &log), (vec![(1, 1), (2, 1), (3, 2)], 3));
     assert_eq!(recover(Some((2, 1)), &log[2..]), (vec![(3, 2)], 3));
     assert_eq!(recover(Some((7, 5)), &log), (vec![], 7));
@@ -1211,7 +1227,7 @@ fn a_log_is_a_chain() {
 
 #[test]
 #[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
-fn remains_of_a_replaced_log_are_left_out() {
+fn recovery_drops_stale_entries_after_snapshot() {
     let remains = || recover(Some((2, 5)), &[on_disk(1, 1, 0), on_disk(2, 6, 1), on_disk(3, 6, 6)]);
     assert_eq!(remains(), (vec![], 2));
     assert_ne!(broken(GroupRule::EntriesAreChained, remains), (vec![], 2));
@@ -1220,7 +1236,7 @@ fn remains_of_a_replaced_log_are_left_out() {
 #[test]
 fn a_damaged_log_is_refused() {
     let recover = |state: Option<&'static [u8]>, entry: &'static [u8]| {
-        let setup = Setup::new(replica_id(1), vec![replica_id(1)], 1);
+        let setup = GroupConfig::new(replica_id(1), vec![replica_id(1)], 1);
         let entries = vec![(1, Bytes::from_static(entry))];
         let recovered = Recovered { state: state.map(Bytes::from_static), snapshot: None, entries };
         Group::new(&setup, recovered, 0).err().unwrap()
@@ -1233,8 +1249,8 @@ fn a_damaged_log_is_refused() {
 }
 
 #[test]
-fn entries_may_outlive_the_state_logged_with_them() {
-    let setup = Setup::new(replica_id(1), (1..=3).map(replica_id).collect(), 1);
+fn recovery_raises_term_to_last_entry() {
+    let setup = GroupConfig::new(replica_id(1), (1..=3).map(replica_id).collect(), 1);
     let state = Bytes::from([3u64.to_le_bytes(), replica_id(2).0.to_le_bytes()].concat());
     let entries = vec![on_disk(1, 4, 0)];
     let recovered = Recovered { state: Some(state), snapshot: None, entries };
@@ -1243,7 +1259,7 @@ fn entries_may_outlive_the_state_logged_with_them() {
 }
 
 #[test]
-fn a_meta_is_read_as_written() {
+fn snapshot_meta_round_trips() {
     let mut members = Members::of((1..=3).map(replica_id));
     members.learners.push(ReplicaId::new(NodeId(7), 3));
     let plain = SnapshotMeta { index: 9, term: 4, members };
@@ -1263,8 +1279,8 @@ fn a_meta_is_read_as_written() {
 }
 
 #[test]
-fn what_raft_would_die_of_is_refused() {
-    let mut cluster = Cluster::led(3);
+fn messages_that_would_panic_raft_are_rejected() {
+    let mut cluster = Cluster::with_leader(3);
     let mut refused = |kind, change: fn(&mut Message)| {
         let mut sent = message(kind, 1, 2, 1);
         change(&mut sent);
@@ -1300,17 +1316,19 @@ fn what_raft_would_die_of_is_refused() {
     );
 }
 
-/// Messages of a lively group, each with a few bytes changed.
+/// Flips a few random bits in the messages of an active group.
 #[test]
-fn damaged_messages_kill_nobody() {
-    let mut dice = 1u64;
+fn corrupt_messages_do_not_panic() {
+    let mut rng_state = 1u64;
     let mut below = |end: usize| {
-        dice = dice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (dice >> 33) as usize % end
+        rng_state = rng_state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
+        (rng_state >> 33) as usize % end
     };
     let mut refused = 0;
     for _ in 0..300 {
-        let mut cluster = Cluster::led(3);
+        let mut cluster = Cluster::with_leader(3);
         cluster.is_damaged = true;
         write(&mut cluster, 1, b"a");
         cluster[1].propose(Bytes::from_static(b"b")).unwrap();
@@ -1320,7 +1338,7 @@ fn damaged_messages_kill_nobody() {
                 cluster.run(50);
                 continue;
             };
-            // An answer to a sender whose name was damaged.
+            // Skip responses to a sender whose id was corrupted.
             let Some(to) = cluster.replicas.get_mut(&envelope.to.node().0) else { continue };
             let mut bytes = envelope.bytes.to_vec();
             for _ in 0..below(3) + 1 {
@@ -1338,47 +1356,48 @@ fn damaged_messages_kill_nobody() {
 }
 
 #[test]
-fn a_dead_leader_is_succeeded_at_once() {
-    let mut cluster = Cluster::led(3);
+fn dead_leader_is_replaced_immediately() {
+    let mut cluster = Cluster::with_leader(3);
     cluster.run(200);
     cluster.isolate(1);
-    // A promise binds a voter that has no evidence of its own.
+    // A voter without its own proof of the leader's death keeps its follower lease.
     assert!(cluster[2].leader_is_dead(NodeId(1)));
     cluster[2].campaign();
-    cluster.settle();
+    cluster.run_until_idle();
     assert_eq!(cluster[2].role(), Role::Candidate);
     assert!(cluster[3].leader_is_dead(NodeId(1)));
     cluster[2].campaign();
-    cluster.settle();
+    cluster.run_until_idle();
     assert!(cluster[2].is_serving());
     assert_eq!(cluster[3].leader(), Some(replica_id(2)));
 }
 
-/// A leader works on one long command: nothing leaves it for five election timeouts but that it is busy.
+/// The leader runs one long command, and sends only busy notifications for at least five election
+/// timeouts.
 #[test]
-fn a_busy_leader_is_waited_for() {
-    for says_so in [true, false] {
-        let mut cluster = Cluster::led(3);
+fn followers_wait_for_busy_leader() {
+    for reports_busy in [true, false] {
+        let mut cluster = Cluster::with_leader(3);
         cluster.run(200);
         cluster.isolate(1);
         let succeeded = (0..50).any(|_| {
-            if says_so {
+            if reports_busy {
                 [2, 3].into_iter().for_each(|other| cluster[other].node_is_busy(NodeId(1)));
             }
             cluster.run(100);
             cluster[2].is_serving() || cluster[3].is_serving()
         });
-        assert_eq!(succeeded, !says_so);
+        assert_eq!(succeeded, !reports_busy);
     }
 }
 
 #[test]
 fn a_busy_node_that_stepped_down_does_not_block_the_election() {
-    let mut cluster = Cluster::led(3);
+    let mut cluster = Cluster::with_leader(3);
     cluster.run(200);
     let term = cluster[1].term();
     cluster[1].raw.raft.become_follower(term, 0);
-    cluster[1].settle();
+    cluster[1].after_raft_call();
     let is_led = (0..50).any(|_| {
         [2, 3].into_iter().for_each(|other| cluster[other].node_is_busy(NodeId(1)));
         cluster.run(100);
@@ -1387,44 +1406,44 @@ fn a_busy_node_that_stepped_down_does_not_block_the_election() {
     assert!(is_led);
 }
 
-/// Its followers work on what it has told them to apply.
+/// The followers are busy applying committed entries.
 #[test]
 fn a_leader_waits_for_busy_followers() {
-    for says_so in [true, false] {
-        let mut cluster = Cluster::led(3);
+    for reports_busy in [true, false] {
+        let mut cluster = Cluster::with_leader(3);
         cluster.run(200);
         [2, 3].into_iter().for_each(|follower| cluster.isolate(follower));
         for _ in 0..50 {
-            if says_so {
+            if reports_busy {
                 [2, 3].into_iter().for_each(|other| cluster[1].node_is_busy(NodeId(other)));
             }
             cluster.run(100);
         }
-        assert_eq!(cluster[1].role() == Role::Leader, says_so);
+        assert_eq!(cluster[1].role() == Role::Leader, reports_busy);
     }
 }
 
 #[test]
-fn a_death_concerns_who_was_led_by_the_dead() {
-    let mut cluster = Cluster::led(3);
+fn node_death_affects_only_its_followers() {
+    let mut cluster = Cluster::with_leader(3);
     cluster.run(200);
     assert!(!cluster[1].leader_is_dead(NodeId(1)), "a leader knows better");
     assert!(!cluster[3].leader_is_dead(NodeId(2)), "a follower died");
     cluster.isolate(3);
     cluster[3].campaign();
-    cluster.settle();
+    cluster.run_until_idle();
     assert_eq!(cluster[3].role(), Role::Follower, "the promise binds");
     assert!(cluster[3].leader_is_dead(NodeId(1)));
     assert!(!cluster[3].leader_is_dead(NodeId(1)), "once");
 }
 
 #[test]
-fn a_leader_whose_disk_hangs_is_succeeded_and_does_not_stand_again() {
-    let mut cluster = Cluster::led(3);
+fn leader_with_stalled_disk_steps_down_and_does_not_campaign() {
+    let mut cluster = Cluster::with_leader(3);
     write(&mut cluster, 1, b"a");
-    cluster.replica(1).holds_disk = true;
+    cluster.replica(1).disk_stalled = true;
     write(&mut cluster, 1, b"b");
-    // It is not for a moment's delay.
+    // A short delay does not trigger a transfer.
     cluster.run(400);
     assert_eq!(cluster.leader(), Some(1));
     assert!(cluster.run_until(1_000, |c| c.leader().is_some_and(|leader| leader != 1)));
@@ -1434,29 +1453,29 @@ fn a_leader_whose_disk_hangs_is_succeeded_and_does_not_stand_again() {
     cluster.run(200);
     assert_eq!(cluster.data(leader), [b"a", b"b", b"c"]);
 
-    // With the new leader gone, the one that is left waits for the other's disk.
+    // With the new leader isolated, the remaining follower needs replica 1's disk for a quorum.
     cluster.isolate(leader);
     let other = 5 - leader;
     assert!(!cluster.run_until(5_000, |c| c[1].is_serving() || c[other].is_serving()));
-    cluster.replica(1).holds_disk = false;
+    cluster.replica(1).disk_stalled = false;
     cluster.replica(1).sync();
     assert!(cluster.run_until(5_000, |c| c[1].is_serving() || c[other].is_serving()));
 }
 
 #[test]
-fn a_leader_whose_disk_is_no_slower_than_the_others_goes_on() {
-    // Without its disk or that of the third there is no majority under any leader.
-    let mut cluster = Cluster::led(3);
-    cluster.replica(1).holds_disk = true;
-    cluster.replica(3).holds_disk = true;
+fn leader_stays_when_follower_disks_also_stall() {
+    // With two of three disks stalled, no leader could reach a quorum.
+    let mut cluster = Cluster::with_leader(3);
+    cluster.replica(1).disk_stalled = true;
+    cluster.replica(3).disk_stalled = true;
     write(&mut cluster, 1, b"a");
     assert!(!cluster.run_until(5_000, |c| !c[1].is_serving()));
     cluster.replica(1).sync();
-    cluster.settle();
+    cluster.run_until_idle();
     assert_eq!(cluster.data(1), [b"a"]);
 
-    // A pause of the process is no hanging disk.
-    cluster.replica(3).holds_disk = false;
+    // A process pause does not count as a disk stall.
+    cluster.replica(3).disk_stalled = false;
     cluster.replica(3).sync();
     write(&mut cluster, 1, b"b");
     cluster.mono += 60_000;
@@ -1466,7 +1485,7 @@ fn a_leader_whose_disk_is_no_slower_than_the_others_goes_on() {
 }
 
 #[test]
-fn a_follower_takes_no_more_than_its_disk_keeps_up_with() {
+fn follower_limits_unsynced_bytes() {
     const PIECE: &[u8] = &[7; 10_000];
     let mut cluster = Cluster::new(3);
     for node in 1..=3 {
@@ -1475,8 +1494,8 @@ fn a_follower_takes_no_more_than_its_disk_keeps_up_with() {
         cluster.add(node, setup);
     }
     cluster[1].campaign();
-    cluster.settle();
-    cluster.replica(3).holds_disk = true;
+    cluster.run_until_idle();
+    cluster.replica(3).disk_stalled = true;
     for _ in 0..100 {
         write(&mut cluster, 1, PIECE);
         cluster.run(50);
@@ -1489,20 +1508,20 @@ fn a_follower_takes_no_more_than_its_disk_keeps_up_with() {
     assert!(bytes(&cluster) <= 110_000, "{} bytes wait for the disk", bytes(&cluster));
     assert_eq!(cluster.data(1).len(), 100);
 
-    cluster.replica(3).holds_disk = false;
+    cluster.replica(3).disk_stalled = false;
     cluster.replica(3).sync();
-    cluster.settle();
+    cluster.run_until_idle();
     assert!(cluster.run_until(10_000, |c| c.data(3).len() == 100), "{}", cluster.data(3).len());
 }
 
 #[test]
-fn no_more_log_stays_in_memory_than_a_snapshot_of_it_weighs() {
-    let mut cluster = Cluster::led(3);
+fn retained_log_is_limited_to_snapshot_size() {
+    let mut cluster = Cluster::with_leader(3);
     for _ in 0..100 {
         write(&mut cluster, 1, &[7; 64]);
     }
     cluster.run(200);
-    // What a follower lacks stays, as far as is allowed.
+    // Entries that a follower lacks stay in memory, up to the retention limit.
     cluster.isolate(3);
     for _ in 0..100 {
         write(&mut cluster, 1, &[7; 64]);

@@ -1,23 +1,23 @@
-//! A peer's message, from bytes to what may be stepped.
+//! Encoding and validation of raft messages.
 //!
-//! The raft crate trusts its peers: a commit index beyond the log, a gap between entries or an
-//! empty proposal stop the process. Peers are nodes of the same cluster, but a node may run another
-//! version, have lost its disk or be taken for another. So what would stop the crate is checked
-//! before and refused with a reason.
+//! The raft crate trusts its peers, and panics on a commit index beyond the log, a gap between
+//! entries or an empty proposal. Peers belong to the same cluster, but one may run another version,
+//! have lost its disk or be mistaken for another node. Such messages are rejected with an error
+//! before they reach the crate.
 //!
-//! Almost all that idle groups say are heartbeats and the answers to them, thousands a second. Those
-//! without anything in particular are written in a form of their own, [`Beat`], at a fraction of
-//! what protobuf takes; its first byte begins no message of protobuf's.
+//! Idle groups exchange thousands of heartbeats and responses per second. Plain ones use a fixed
+//! format, [`CompactHeartbeat`], which is much cheaper than protobuf. Its first byte cannot start a protobuf
+//! message.
 
 use super::{Members, ReplicaId};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
-/// Terms and indexes of peers stay below this: no sum of them overflows.
+/// The exclusive upper bound on terms and indexes from peers, which prevents overflow in sums.
 const NUMBER_MAX: u64 = 1 << 56;
 
-/// What the receiver knows of itself.
+/// The receiving replica's state, against which messages are validated.
 pub(crate) struct Receiver {
     pub id: ReplicaId,
     pub term: u64,
@@ -25,26 +25,27 @@ pub(crate) struct Receiver {
     pub leads: bool,
 }
 
-/// A heartbeat or the answer to one, and nothing beside it:
+/// The compact encoding of a heartbeat or heartbeat response that has no other fields set:
 ///
 /// ```text
-/// 0 | 1: asks, 2: answers | to | from | term | commit
+/// 0 | 1: request, 2: response | to | from | term | commit
 /// ```
-struct Beat([u8; BEAT_BYTES]);
+struct CompactHeartbeat([u8; HEARTBEAT_BYTES]);
 
-const BEAT_BYTES: usize = 2 + 4 * 8;
+const HEARTBEAT_BYTES: usize = 2 + 4 * 8;
 
-/// No field of protobuf's has the number 0.
-const BEAT: u8 = 0;
-const ASKS: u8 = 1;
-const ANSWERS: u8 = 2;
+/// The first byte of a compact heartbeat. Protobuf has no field number 0, so the formats cannot be
+/// confused.
+const HEARTBEAT_TAG: u8 = 0;
+const KIND_REQUEST: u8 = 1;
+const KIND_RESPONSE: u8 = 2;
 
-impl Beat {
-    /// The message as a beat, if it is no more than that.
-    fn of(message: &Message) -> Option<Beat> {
+impl CompactHeartbeat {
+    /// Encodes `message` compactly, if it is a plain heartbeat or heartbeat response.
+    fn of(message: &Message) -> Option<CompactHeartbeat> {
         let kind = match message.msg_type {
-            MessageType::MsgHeartbeat => ASKS,
-            MessageType::MsgHeartbeatResponse => ANSWERS,
+            MessageType::MsgHeartbeat => KIND_REQUEST,
+            MessageType::MsgHeartbeatResponse => KIND_RESPONSE,
             _ => return None,
         };
         let plain = message.context.is_empty()
@@ -63,21 +64,21 @@ impl Beat {
         if !plain {
             return None;
         }
-        let mut bytes = [0; BEAT_BYTES];
-        bytes[..2].copy_from_slice(&[BEAT, kind]);
+        let mut bytes = [0; HEARTBEAT_BYTES];
+        bytes[..2].copy_from_slice(&[HEARTBEAT_TAG, kind]);
         let numbers = [message.to, message.from, message.term, message.commit];
         for (place, number) in bytes[2..].chunks_exact_mut(8).zip(numbers) {
             place.copy_from_slice(&number.to_le_bytes());
         }
-        Some(Beat(bytes))
+        Some(CompactHeartbeat(bytes))
     }
 
-    /// The message that these bytes stand for, if they are a beat.
+    /// Decodes `bytes`, if they are a compact heartbeat or heartbeat response.
     fn read(bytes: &[u8]) -> Option<Message> {
-        let bytes: &[u8; BEAT_BYTES] = bytes.try_into().ok()?;
+        let bytes: &[u8; HEARTBEAT_BYTES] = bytes.try_into().ok()?;
         let msg_type = match bytes[..2] {
-            [BEAT, ASKS] => MessageType::MsgHeartbeat,
-            [BEAT, ANSWERS] => MessageType::MsgHeartbeatResponse,
+            [HEARTBEAT_TAG, KIND_REQUEST] => MessageType::MsgHeartbeat,
+            [HEARTBEAT_TAG, KIND_RESPONSE] => MessageType::MsgHeartbeatResponse,
             _ => return None,
         };
         let number = |place: usize| {
@@ -90,23 +91,25 @@ impl Beat {
     }
 }
 
-/// The message in bytes.
+/// Encodes a message.
 pub(crate) fn write(message: &Message) -> Result<Bytes, String> {
-    match Beat::of(message) {
-        Some(Beat(bytes)) => Ok(Bytes::copy_from_slice(&bytes)),
+    match CompactHeartbeat::of(message) {
+        Some(CompactHeartbeat(bytes)) => Ok(Bytes::copy_from_slice(&bytes)),
         None => message.write_to_bytes().map(Bytes::from).map_err(|e| e.to_string()),
     }
 }
 
-/// Whether the message is no more than a heartbeat or the answer to one: it may overtake others.
-pub fn is_beat(bytes: &[u8]) -> bool {
-    bytes.len() == BEAT_BYTES && bytes[0] == BEAT
+/// Returns whether `bytes` is a plain heartbeat or heartbeat response, which may overtake other
+/// messages.
+pub fn is_heartbeat(bytes: &[u8]) -> bool {
+    bytes.len() == HEARTBEAT_BYTES && bytes[0] == HEARTBEAT_TAG
 }
 
-/// The message in `bytes`, if this receiver can step it; none if it is meant for a replica that this
-/// one took the place of, of which its sender has not heard yet. Nothing of an entry is copied.
+/// Decodes and validates a message without copying its entries. Returns `None` if it is addressed
+/// to an earlier replica on this node, which means that the sender does not know of the replacement
+/// yet.
 pub(crate) fn read(bytes: &Bytes, receiver: &Receiver) -> Result<Option<Message>, String> {
-    let message = match Beat::read(bytes) {
+    let message = match CompactHeartbeat::read(bytes) {
         Some(message) => message,
         None => Message::parse_from_carllerche_bytes(bytes)
             .map_err(|e| format!("a message of {} bytes is none of raft's: {e}", bytes.len()))?,
@@ -128,7 +131,7 @@ fn check(message: &Message, receiver: &Receiver) -> Result<(), String> {
     if message.from == 0 || message.from == receiver.id.0 {
         return Err("comes from nobody else".into());
     }
-    // The raft crate takes term 0 for a message of its own.
+    // The raft crate treats term 0 as a local message.
     if message.term == 0 {
         return Err("has no term".into());
     }
@@ -157,7 +160,7 @@ fn check(message: &Message, receiver: &Receiver) -> Result<(), String> {
         | MessageType::MsgRequestPreVote
         | MessageType::MsgRequestPreVoteResponse
         | MessageType::MsgTimeoutNow => Ok(()),
-        // Proposals and reads are never forwarded, and the rest is what a group tells itself.
+        // Proposals and reads are never forwarded, and the remaining types are local to a replica.
         _ => Err("does not travel".into()),
     }
 }
@@ -177,7 +180,7 @@ fn check_append(message: &Message) -> Result<(), String> {
 }
 
 fn check_heartbeat(message: &Message, receiver: &Receiver) -> Result<(), String> {
-    // A leader tells a follower no commit index beyond what the follower acknowledged.
+    // A leader never sends a commit index beyond the follower's acknowledged index.
     if message.term >= receiver.term && message.commit > receiver.last_index {
         return Err(format!(
             "commits {} where the log ends at {}: acknowledged entries were lost here",
@@ -217,29 +220,29 @@ fn check_snapshot(message: &Message, receiver: &Receiver) -> Result<(), String> 
 mod tests {
     use super::*;
 
-    fn beat(msg_type: MessageType) -> Message {
+    fn heartbeat(msg_type: MessageType) -> Message {
         Message { msg_type, to: 7, from: 9, term: 3, commit: 1 << 40, ..Message::default() }
     }
 
     #[test]
-    fn a_beat_is_read_as_it_was_written() {
+    fn compact_heartbeat_round_trips() {
         let receiver = Receiver { id: ReplicaId(7), term: 3, last_index: 1 << 41, leads: false };
         for msg_type in [MessageType::MsgHeartbeat, MessageType::MsgHeartbeatResponse] {
-            let message = beat(msg_type);
+            let message = heartbeat(msg_type);
             let bytes = write(&message).unwrap();
-            assert_eq!(bytes.len(), BEAT_BYTES);
+            assert_eq!(bytes.len(), HEARTBEAT_BYTES);
             assert!(Message::parse_from_bytes(&bytes).is_err(), "it is no message of protobuf's");
             assert_eq!(read(&bytes, &receiver), Ok(Some(message)));
-            assert!(read(&bytes.slice(..BEAT_BYTES - 1), &receiver).is_err());
+            assert!(read(&bytes.slice(..HEARTBEAT_BYTES - 1), &receiver).is_err());
             assert!(read(&[&bytes[..], &[0]].concat().into(), &receiver).is_err());
         }
-        let mut unknown = write(&beat(MessageType::MsgHeartbeat)).unwrap().to_vec();
+        let mut unknown = write(&heartbeat(MessageType::MsgHeartbeat)).unwrap().to_vec();
         unknown[1] = 3;
         assert!(read(&unknown.into(), &receiver).is_err());
     }
 
     #[test]
-    fn what_is_more_than_a_beat_loses_nothing() {
+    fn message_with_extra_fields_uses_protobuf() {
         let changes: [fn(&mut Message); 12] = [
             |message| message.msg_type = MessageType::MsgAppendResponse,
             |message| message.context = Bytes::from_static(b"ticket"),
@@ -255,7 +258,7 @@ mod tests {
             |message| message.deprecated_priority = 1,
         ];
         for change in changes {
-            let mut message = beat(MessageType::MsgHeartbeatResponse);
+            let mut message = heartbeat(MessageType::MsgHeartbeatResponse);
             change(&mut message);
             let bytes = write(&message).unwrap();
             let again = Message::parse_from_bytes(&bytes).unwrap();

@@ -1,20 +1,37 @@
-//! A load generator for anything that speaks RESP: closed loops of pre-encoded requests.
+//! A closed-loop load generator for any RESP server.
 //!
-//! Each connection sends a batch of requests in one write, waits until all its replies are there
-//! and sends the next. One thread serves all connections through epoll; encoding
-//! ([`requests`]) and skipping replies ([`replies`]) cost a few dozen nanoseconds a request, so
-//! that the server, not the generator, is what gets measured. Where generator and server share
-//! cores, every cycle saved here is one the server can use.
+//! Each connection sends a batch of requests in one write, waits for all the replies, and then
+//! sends the next batch. Each thread serves its connections through epoll.
 //!
-//! A closed loop flatters a server that stalls: while it stalls no connection asks, and a second without
-//! service counts as one slow reply a connection, not as the thousands that would have been asked
-//! in it. So read the latencies together with the replies of each second.
+//! ```text
+//! requests --batch--> worker --write--> server
+//!                       ^                 |
+//! tally <--per second-- +-- replies <-read+
+//! ```
 //!
-//! The load is the same for the same seed: one seed gives each thread one sequence of requests.
-//! Which connection carries which depends on who answers first.
+//! A benchmark should measure the server, not the generator, especially when the two share cores.
+//! Requests are therefore pre-encoded ([`requests`]), and replies are counted without being parsed
+//! ([`replies`]). Both cost a few dozen nanoseconds per request.
+//!
+//! # Usage
+//!
+//! Build a [`Load`], then call [`Load::probe`] to check the targets, [`Load::fill`] to write every
+//! key, and [`Load::run`] to measure. For example, 50 clients with a pipeline of 16 keep up to 800
+//! requests in flight. Each completed batch adds 16 operations and one latency sample to the
+//! statistics ([`stats`]).
+//!
+//! # Interpreting the results
+//!
+//! A closed loop understates stalls, which is known as coordinated omission. While the server
+//! stalls, no connection sends new requests. A one-second stall is therefore recorded as one slow
+//! batch per connection, not as the thousands of requests that it would have delayed. Read the
+//! latencies together with the per-second throughput.
+//!
+//! A given seed produces the same request sequence on each thread. The assignment of requests to
+//! connections depends on the order in which replies arrive.
 
 #![forbid(unsafe_code)]
-// A generator stands outside every node and measures real time, so it may read the real clock.
+// The generator runs outside the nodes and measures real time, so it may use the system clock.
 #![allow(clippy::disallowed_types)]
 
 use std::collections::BTreeMap;
@@ -28,78 +45,79 @@ use std::{fmt, thread};
 
 use quorate_transport::dial::{Channel, Dialler};
 use replies::{NotResp, Replies};
-use requests::{Dice, Requests, Workload};
-use tally::Tally;
+use requests::{Requests, Workload, XorShiftRng};
+use stats::LoadStats;
 use worker::{Connection, Report, Worker};
 
 mod replies;
 pub mod requests;
-pub mod tally;
+pub mod stats;
 mod worker;
 
-/// A server that takes longer to accept or to answer is given up.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Requests a write while filling, at least: filling is not measured, so it may hurry.
+/// The timeout for connecting to a server and for waiting on its replies.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// The minimum pipeline depth while prefilling keys. The prefill is not measured, so it can run as
+/// fast as possible.
 const FILL_PIPELINE_MIN: u32 = 64;
 
-/// When a load ends.
+/// The condition that ends a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Until {
-    /// Asks for this long.
+    /// Stop sending after this duration.
     Elapsed(Duration),
-    /// Asks this often.
+    /// Stop after this many requests.
     Requests(u64),
 }
 
-/// Who asks whom for what.
+/// The configuration of a load test.
 #[derive(Clone, Debug)]
 pub struct Load {
-    /// The servers as `host:port`; connections are dealt to them in turn.
+    /// The servers, as `host:port`. Connections are assigned to them round-robin.
     pub targets: Vec<String>,
-    /// How they are connected to.
+    /// The connection settings, such as TLS and credentials.
     pub dialler: Dialler,
-    /// Connections.
+    /// The total number of connections.
     pub clients: usize,
-    /// Threads that share the connections.
+    /// The number of threads, among which the connections are divided.
     pub threads: usize,
-    /// What is asked.
+    /// The requests to send.
     pub workload: Workload,
-    /// How long the load runs before anything is counted.
+    /// The time to run before measurement starts.
     pub warmup: Duration,
-    /// When it ends, counted from the end of the warm-up.
+    /// The stop condition, counted from the end of the warm-up.
     pub until: Until,
-    /// What all draws follow from.
+    /// The seed for all random choices.
     pub seed: u64,
 }
 
-/// What a load came to.
+/// The results of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// From the end of the warm-up to the last reply.
+    /// The time from the end of the warm-up to the last reply.
     pub elapsed: Duration,
-    /// Everything answered in it.
-    pub tally: Tally,
+    /// The statistics of all replies received in that time.
+    pub tally: LoadStats,
 }
 
-/// Why a load could not be run to its end.
+/// The reason that a run failed. Variants that concern one target carry its address.
 #[derive(Debug)]
 pub enum LoadError {
-    /// No connection to this target.
+    /// Connecting to the target failed.
     Unreachable(String, io::Error),
-    /// The target answers, but with this error, before any load.
+    /// The target replied to the initial probe with this error.
     NotReady(String, String),
-    /// A connection broke, or was closed by the target.
+    /// A connection failed, or the target closed it.
     Lost(String, io::Error),
-    /// The target stopped answering.
-    Silent(String),
-    /// The target's bytes are not replies.
+    /// The target stopped responding.
+    TimedOut(String),
+    /// The target sent data that is not valid RESP.
     NotResp(String, NotResp),
-    /// The target sent more replies than it was asked for.
-    Unasked(String),
-    /// Keys could not be written beforehand: how many, and what the first answer said.
-    NotFilled(u64, String),
-    /// The generator's own machine refused something.
-    Machine(io::Error),
+    /// The target sent more replies than there were requests.
+    UnexpectedReply(String),
+    /// The prefill failed. Holds the number of errors and the first error message.
+    PrefillFailed(u64, String),
+    /// A local system call failed.
+    Io(io::Error),
 }
 
 impl fmt::Display for LoadError {
@@ -108,18 +126,18 @@ impl fmt::Display for LoadError {
             Self::Unreachable(target, error) => write!(f, "cannot reach {target}: {error}"),
             Self::NotReady(target, answer) => write!(f, "{target} is not ready: {answer}"),
             Self::Lost(target, error) => write!(f, "lost the connection to {target}: {error}"),
-            Self::Silent(target) => {
-                write!(f, "{target} has not answered for {} s", PATIENCE.as_secs())
+            Self::TimedOut(target) => {
+                write!(f, "{target} has not answered for {} s", TIMEOUT.as_secs())
             }
             Self::NotResp(target, error) => write!(f, "cannot read {target}'s replies: {error}"),
-            Self::Unasked(target) => write!(f, "{target} sent more replies than requests"),
-            Self::NotFilled(errors, first) => {
+            Self::UnexpectedReply(target) => write!(f, "{target} sent more replies than requests"),
+            Self::PrefillFailed(errors, first) => {
                 write!(
                     f,
                     "{errors} keys could not be written beforehand, the first because: {first}"
                 )
             }
-            Self::Machine(error) => write!(f, "cannot run the generator: {error}"),
+            Self::Io(error) => write!(f, "cannot run the generator: {error}"),
         }
     }
 }
@@ -127,8 +145,8 @@ impl fmt::Display for LoadError {
 impl std::error::Error for LoadError {}
 
 impl Load {
-    /// Asks every target one question, so that a target that is down or still loading is told
-    /// apart from a slow one before anything is measured.
+    /// Sends one request to every target, so that a target that is down or still loading is not
+    /// mistaken for a slow one during measurement.
     pub fn probe(&self) -> Result<(), LoadError> {
         self.targets.iter().try_for_each(|target| probe(target, &self.dialler))
     }
@@ -142,23 +160,23 @@ impl Load {
         let outcome =
             self.drive(supply.collect(), Duration::ZERO, until, |_, _| ControlFlow::Continue(()))?;
         match &outcome.tally.first_error {
-            Some(error) => Err(LoadError::NotFilled(outcome.tally.errors, error.clone())),
+            Some(error) => Err(LoadError::PrefillFailed(outcome.tally.errors, error.clone())),
             None => Ok(outcome),
         }
     }
 
-    /// Runs the load and tells each whole second's replies as it ends; seconds count from 1. A
-    /// break ends the load early.
+    /// Runs the load, and calls `on_second` with the statistics of each completed second, numbered
+    /// from 1. Returning `Break` from the callback stops the run early.
     pub fn run(
         &self,
-        on_second: impl FnMut(u64, &Tally) -> ControlFlow<()>,
+        on_second: impl FnMut(u64, &LoadStats) -> ControlFlow<()>,
     ) -> Result<Outcome, LoadError> {
-        let dice = (0..self.threads as u64).map(|thread| Dice::new(self.seed, thread));
-        let supply = dice.map(|dice| Requests::drawn(&self.workload, dice));
+        let rng = (0..self.threads as u64).map(|thread| XorShiftRng::new(self.seed, thread));
+        let supply = rng.map(|rng| Requests::drawn(&self.workload, rng));
         self.drive(supply.collect(), self.warmup, self.until, on_second)
     }
 
-    /// Deals a total to the threads, as evenly as it goes.
+    /// Divides `0..total` among the threads as evenly as possible.
     fn shares(&self, total: u64) -> impl Iterator<Item = Range<u64>> + use<> {
         let threads = self.threads as u64;
         let bound =
@@ -171,7 +189,7 @@ impl Load {
         supply: Vec<Requests>,
         warmup: Duration,
         until: Until,
-        mut on_second: impl FnMut(u64, &Tally) -> ControlFlow<()>,
+        mut on_second: impl FnMut(u64, &LoadStats) -> ControlFlow<()>,
     ) -> Result<Outcome, LoadError> {
         assert!(self.threads >= 1 && self.clients >= self.threads, "each thread has a connection");
         let mut connections: Vec<Vec<Connection>> = Vec::new();
@@ -180,7 +198,7 @@ impl Load {
             let target = &self.targets[client % self.targets.len()];
             connections[client % self.threads].push(connect(target, &self.dialler)?);
         }
-        // Counted from here, so that connecting is not measured.
+        // Start the clock here, so that connection setup is not measured.
         let origin = Instant::now() + warmup;
         let end = match until {
             Until::Elapsed(duration) => Some(origin + duration),
@@ -190,7 +208,7 @@ impl Load {
             Until::Elapsed(_) => None,
             Until::Requests(total) => Some(total),
         };
-        let give_up = AtomicBool::new(false);
+        let abort = AtomicBool::new(false);
         let (reports, inbox) = mpsc::channel();
         thread::scope(|scope| {
             let mut threads = Vec::new();
@@ -198,27 +216,28 @@ impl Load {
             for (supply, connections) in supply.into_iter().zip(connections) {
                 let left = shares.next().filter(|_| requests.is_some()).map(|s| s.end - s.start);
                 let reports = reports.clone();
-                let worker = Worker::new(connections, supply, origin, end, left, reports, &give_up)
-                    .map_err(LoadError::Machine)?;
+                let worker = Worker::new(connections, supply, origin, end, left, reports, &abort)
+                    .map_err(LoadError::Io)?;
                 let builder = thread::Builder::new().name("load".to_owned());
                 let spawned = builder.spawn_scoped(scope, || {
                     let done = worker.run();
                     if done.is_err() {
-                        give_up.store(true, Ordering::Relaxed);
+                        abort.store(true, Ordering::Relaxed);
                     }
                     done
                 });
-                // Dropping out of here would wait for the threads that already run.
+                // On failure, stop the running threads first, because leaving the scope waits for
+                // them.
                 threads.push(spawned.map_err(|error| {
-                    give_up.store(true, Ordering::Relaxed);
-                    LoadError::Machine(error)
+                    abort.store(true, Ordering::Relaxed);
+                    LoadError::Io(error)
                 })?);
             }
-            // The inbox ends when the last worker is gone.
+            // Drop this sender, so that the channel closes when the last worker exits.
             drop(reports);
             let tally = collect(&inbox, self.threads, |second, tally| {
                 if on_second(second, tally).is_break() {
-                    give_up.store(true, Ordering::Relaxed);
+                    abort.store(true, Ordering::Relaxed);
                 }
             });
             let mut last_reply = origin;
@@ -233,14 +252,15 @@ impl Load {
     }
 }
 
-/// Adds up the workers' seconds; a second is told once every worker has reported it.
+/// Sums the workers' reports. Calls `on_second` once all workers have reported the same complete
+/// second.
 fn collect(
     inbox: &mpsc::Receiver<Report>,
     workers: usize,
-    mut on_second: impl FnMut(u64, &Tally),
-) -> Tally {
-    let mut total = Tally::default();
-    let mut open: BTreeMap<u64, (usize, Tally)> = BTreeMap::new();
+    mut on_second: impl FnMut(u64, &LoadStats),
+) -> LoadStats {
+    let mut total = LoadStats::default();
+    let mut open: BTreeMap<u64, (usize, LoadStats)> = BTreeMap::new();
     for report in inbox {
         total.add(&report.tally);
         if !report.whole {
@@ -259,7 +279,7 @@ fn collect(
 
 fn connect(target: &str, dialler: &Dialler) -> Result<Connection, LoadError> {
     let channel = dial(target, dialler)?;
-    channel.socket.set_nonblocking(true).map_err(LoadError::Machine)?;
+    channel.socket.set_nonblocking(true).map_err(LoadError::Io)?;
     Ok(Connection::new(target.to_owned(), channel.map(mio::net::TcpStream::from_std)))
 }
 
@@ -268,24 +288,26 @@ fn dial(target: &str, dialler: &Dialler) -> Result<Channel<TcpStream>, LoadError
         .rsplit_once(':')
         .and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)));
     let address = address.ok_or_else(|| io::Error::other("give HOST:PORT"));
-    let channel = address.and_then(|(host, port)| dialler.log_in(host, port, PATIENCE));
+    let channel = address.and_then(|(host, port)| dialler.log_in(host, port, TIMEOUT));
     channel.map_err(|error| LoadError::Unreachable(target.to_owned(), error))
 }
 
 fn probe(target: &str, dialler: &Dialler) -> Result<(), LoadError> {
     let mut socket = dial(target, dialler)?;
     let lost = |error: io::Error| match error.kind() {
-        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => LoadError::Silent(target.to_owned()),
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
+            LoadError::TimedOut(target.to_owned())
+        }
         _ => LoadError::Lost(target.to_owned(), error),
     };
-    // A question about a key, because a server that is not ready may still answer PING.
+    // Use a key command, because a server that is not ready may still reply to PING.
     socket.write_all(b"*2\r\n$6\r\nEXISTS\r\n$16\r\nkey:000000000000\r\n").map_err(lost)?;
     socket.flush().map_err(lost)?;
     let mut replies = Replies::default();
     let mut buffer = [0; 1024];
     loop {
         let read = match socket.read(&mut buffer) {
-            // This process was stopped, as by Ctrl-Z, and goes on (signal(7)).
+            // The process was suspended, for example by Ctrl-Z, and then resumed. See signal(7).
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             read => read.map_err(lost)?,
         };
@@ -295,7 +317,7 @@ fn probe(target: &str, dialler: &Dialler) -> Result<(), LoadError> {
         let scanned = replies
             .scan(&buffer[..read])
             .map_err(|error| LoadError::NotResp(target.to_owned(), error))?;
-        // The user may have a right to the load and none to this question.
+        // Ignore NOPERM: the user may be allowed to run the workload but not this probe.
         if let Some(error) = replies.take_first_error().filter(|error| !error.contains("NOPERM")) {
             return Err(LoadError::NotReady(target.to_owned(), error));
         }

@@ -1,31 +1,30 @@
-//! Skipping RESP replies as fast as they come, across whatever pieces the socket delivers.
+//! An incremental scanner that counts RESP replies without parsing them.
 //!
-//! A load generator wants to know how many replies have arrived and which of them are errors, not
-//! what they say. So nothing is parsed into values: a reply is a count of *values still owed*. An
-//! array of n elements pays one value and owes n more, however deep it nests, and the reply is
-//! over when nothing is owed. That is why no stack is needed and every byte may be the last of a
-//! read.
+//! The generator needs only the number of replies and of errors, so the scanner tracks just the
+//! number of *values remaining* in the current reply. An array of n elements consumes one value and
+//! adds n, at any nesting depth, and the reply is complete when none remain. No stack is needed,
+//! and the input may be split at any byte.
 
 use std::fmt;
 
 use memchr::memchr;
 
-/// Of an error reply, this much is kept for the reader.
+/// The maximum number of bytes of an error reply that are kept for reporting.
 const ERROR_TEXT_BYTES_MAX: usize = 256;
 
-/// What one piece of input completed.
+/// The counts from scanning one chunk of input.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Scanned {
-    /// Replies whose last byte was in this piece.
+    /// The number of replies that ended in this chunk.
     pub replies: u32,
-    /// Error values in this piece, those inside arrays included.
+    /// The number of errors in this chunk, including those nested in arrays.
     pub errors: u32,
 }
 
-/// Input that is not RESP2: the connection cannot be understood any further.
+/// An error for input that is not valid RESP2. The connection cannot be read any further.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotResp {
-    /// The byte that cannot stand where it stands.
+    /// The unexpected byte.
     pub byte: u8,
 }
 
@@ -35,18 +34,18 @@ impl fmt::Display for NotResp {
     }
 }
 
-/// Where the scan stands between two bytes.
+/// The scanner's state between two bytes.
 #[derive(Clone, Copy, Debug)]
 enum State {
-    /// The next byte is a value's type.
+    /// Expecting the type byte of a value.
     Type,
-    /// In a simple string or an integer: over at the line's end.
+    /// Inside a simple string or an integer, which ends with the line.
     Line,
-    /// In an error's text.
+    /// Inside an error message.
     Error,
-    /// In the length of a bulk string or an array.
+    /// Inside the length of a bulk string or an array.
     Length { of: Sized, negative: bool, length: u64 },
-    /// In a bulk string's bytes and its CRLF: this many to skip.
+    /// Inside a bulk string, with this many bytes left to skip, including the CRLF.
     Skip(u64),
 }
 
@@ -56,12 +55,12 @@ enum Sized {
     Array,
 }
 
-/// The replies of one connection.
+/// The reply scanner of one connection.
 #[derive(Debug)]
 pub(crate) struct Replies {
     state: State,
-    /// Values that the reply at hand still owes; 0 between two replies.
-    owed: u64,
+    /// The number of values remaining in the current reply, or 0 between replies.
+    remaining: u64,
     /// The error text being read.
     error: Vec<u8>,
     first_error: Option<String>,
@@ -69,19 +68,19 @@ pub(crate) struct Replies {
 
 impl Default for Replies {
     fn default() -> Self {
-        Self { state: State::Type, owed: 0, error: Vec::new(), first_error: None }
+        Self { state: State::Type, remaining: 0, error: Vec::new(), first_error: None }
     }
 }
 
 impl Replies {
-    /// Takes the next piece of input, of any length.
+    /// Scans the next chunk of input, which may have any length.
     pub(crate) fn scan(&mut self, mut input: &[u8]) -> Result<Scanned, NotResp> {
         let mut scanned = Scanned::default();
         while let Some(&byte) = input.first() {
             match self.state {
                 State::Type => {
-                    // A new reply owes the value that begins here.
-                    self.owed = self.owed.max(1);
+                    // A new reply starts with one remaining value: the one that begins here.
+                    self.remaining = self.remaining.max(1);
                     self.state = match byte {
                         b'+' | b':' => State::Line,
                         b'-' => State::Error,
@@ -94,7 +93,7 @@ impl Replies {
                 State::Line => match memchr(b'\n', input) {
                     Some(end) => {
                         input = &input[end + 1..];
-                        self.value_over(0, &mut scanned);
+                        self.finish_value(0, &mut scanned);
                     }
                     None => break,
                 },
@@ -103,7 +102,7 @@ impl Replies {
                     self.keep_error_text(&input[..end.unwrap_or(input.len())]);
                     let Some(end) = end else { break };
                     input = &input[end + 1..];
-                    self.error_over(&mut scanned);
+                    self.finish_error(&mut scanned);
                 }
                 State::Length { of, negative, length } => {
                     input = &input[1..];
@@ -118,19 +117,19 @@ impl Replies {
                         b'-' => self.state = State::Length { of, negative: true, length },
                         b'\r' => {}
                         b'\n' => match of {
-                            _ if negative => self.value_over(0, &mut scanned),
+                            _ if negative => self.finish_value(0, &mut scanned),
                             Sized::Bulk => self.state = State::Skip(length.saturating_add(2)),
-                            Sized::Array => self.value_over(length, &mut scanned),
+                            Sized::Array => self.finish_value(length, &mut scanned),
                         },
                         _ => return Err(NotResp { byte }),
                     }
                 }
                 State::Skip(left) => {
-                    // The compared minimum fits both types, whatever the platform's usize.
+                    // The minimum fits in both `u64` and `usize` on every platform.
                     let skipped = left.min(input.len() as u64);
                     input = &input[skipped as usize..];
                     if skipped == left {
-                        self.value_over(0, &mut scanned);
+                        self.finish_value(0, &mut scanned);
                     } else {
                         self.state = State::Skip(left - skipped);
                     }
@@ -140,15 +139,15 @@ impl Replies {
         Ok(scanned)
     }
 
-    /// The text of the first error seen, once.
+    /// Takes the text of the first error seen since the previous call.
     pub(crate) fn take_first_error(&mut self) -> Option<String> {
         self.first_error.take()
     }
 
-    fn value_over(&mut self, elements: u64, scanned: &mut Scanned) {
+    fn finish_value(&mut self, elements: u64, scanned: &mut Scanned) {
         self.state = State::Type;
-        self.owed = (self.owed - 1).saturating_add(elements);
-        if self.owed == 0 {
+        self.remaining = (self.remaining - 1).saturating_add(elements);
+        if self.remaining == 0 {
             scanned.replies += 1;
         }
     }
@@ -158,13 +157,13 @@ impl Replies {
         self.error.extend_from_slice(&piece[..piece.len().min(room)]);
     }
 
-    fn error_over(&mut self, scanned: &mut Scanned) {
+    fn finish_error(&mut self, scanned: &mut Scanned) {
         scanned.errors += 1;
         if self.first_error.is_none() {
             self.first_error = Some(String::from_utf8_lossy(&self.error).trim_end().to_owned());
         }
         self.error.clear();
-        self.value_over(0, scanned);
+        self.finish_value(0, scanned);
     }
 }
 
@@ -172,7 +171,7 @@ impl Replies {
 mod tests {
     use super::*;
 
-    /// Every kind of reply once, nested and empty ones too.
+    /// One reply of each type, including nested and empty ones.
     const REPLIES: &[u8] =
         b"+OK\r\n:42\r\n$5\r\nhe\r\no\r\n$-1\r\n$0\r\n\r\n-ERR no\r\n*0\r\n*-1\r\n\
         *2\r\n*2\r\n:1\r\n$1\r\n$\r\n+x\r\n*1\r\n-LATE too\r\n";
@@ -203,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_counts_with_its_last_byte() {
+    fn reply_is_counted_at_its_last_byte() {
         let mut replies = Replies::default();
         let reply = b"*2\r\n$3\r\nabc\r\n:7\r\n";
         let (last, rest) = reply.split_last().expect("not empty");
@@ -212,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_not_resp() {
+    fn rejects_invalid_resp() {
         assert_eq!(Replies::default().scan(b"HTTP/1.1"), Err(NotResp { byte: b'H' }));
         assert_eq!(Replies::default().scan(b"$1x"), Err(NotResp { byte: b'x' }));
         assert!(Replies::default().scan(b"$99999999999999999999\r\n").is_err());

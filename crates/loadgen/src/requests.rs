@@ -1,42 +1,43 @@
-//! Requests encoded once and patched in place.
+//! Requests that are encoded once and then patched in place.
 //!
-//! A request differs from the one before only in the digits of its keys. So each kind is encoded
-//! once as a template that knows where its digits lie, and the next batch is the last one with new
-//! digits. Only a mix of kinds copies templates into the batch, a few nanoseconds a request.
-//! Encoding afresh would cost as much as a fast server needs to answer.
+//! Consecutive requests of one kind differ only in the digits of their keys. Each kind is therefore
+//! encoded once, as a template with the offsets of those digits, and each batch overwrites the
+//! digits of the previous one. A mix of kinds also copies templates into the batch, at a few
+//! nanoseconds per request. Encoding every request from scratch would cost as much as a fast server
+//! spends on serving it.
 
 use std::fmt;
 use std::ops::Range;
 use std::str::FromStr;
 
-/// Digits in a key.
+/// The number of digits in a key.
 const KEY_DIGITS: usize = 12;
 
-/// What every key begins with.
+/// The prefix of every key.
 const KEY_PREFIX: &[u8] = b"key:";
 
-/// Bytes of the shortest key: its beginning and its digits. A longer one begins with more of it.
+/// The minimum key length in bytes: the prefix plus the digits. Longer keys repeat the prefix.
 pub const KEY_SIZE_MIN: usize = KEY_PREFIX.len() + KEY_DIGITS;
 
-/// As many keys as there are digits for.
+/// The maximum number of distinct keys, limited by the number of digits.
 pub const KEYS_MAX: u64 = 10u64.pow(KEY_DIGITS as u32);
 
-/// What a request asks for.
+/// The kind of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// GET of one key.
     Get,
     /// SET of one key.
     Set,
-    /// MSET of several keys, which lie in different partitions as often as chance has it.
+    /// MSET of several random keys, which may fall in different partitions.
     MultiPut,
     /// MGET of several keys.
     MultiGet,
-    /// A command of the caller's own: [`Pattern`].
+    /// A custom command, defined by a [`Pattern`].
     Command,
 }
 
-/// Requests by kind, in the order of [`Kind::ALL`].
+/// One value per request kind, in the order of [`Kind::ALL`].
 pub type ByKind<T> = [T; Kind::ALL.len()];
 
 impl Kind {
@@ -44,10 +45,10 @@ impl Kind {
     pub const ALL: [Self; 5] =
         [Self::Get, Self::Set, Self::MultiPut, Self::MultiGet, Self::Command];
 
-    /// Those that a [`Mix`] may have.
+    /// The kinds that a [`Mix`] may contain.
     const MIXED: [Self; 4] = [Self::Get, Self::Set, Self::MultiPut, Self::MultiGet];
 
-    /// The kind's name on the command line and in reports.
+    /// Returns the kind's name on the command line and in reports.
     pub fn name(self) -> &'static str {
         match self {
             Self::Get => "get",
@@ -59,17 +60,17 @@ impl Kind {
     }
 }
 
-/// Kinds and their weights, written `get:90,set:10`.
+/// A weighted mix of request kinds, written as `get:90,set:10`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mix(Vec<(Kind, u32)>);
 
 impl Mix {
-    /// Requests of one kind only.
+    /// Returns a mix that contains only `kind`.
     pub(crate) fn only(kind: Kind) -> Self {
         Self(vec![(kind, 1)])
     }
 
-    /// Whether requests of this kind are sent.
+    /// Returns whether the mix contains `kind`.
     pub fn has(&self, kind: Kind) -> bool {
         self.0.iter().any(|&(other, _)| other == kind)
     }
@@ -116,23 +117,25 @@ impl FromStr for Mix {
     }
 }
 
-/// A number in a [`Pattern`].
+/// A numeric placeholder in a [`Pattern`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Number {
-    /// `{100}`: any below 100.
+    /// `{100}`: a random number below 100.
     Below(u64),
-    /// `{}`: how many commands there were before on the same thread.
+    /// `{}`: the number of requests that this thread has generated so far.
     Nth,
 }
 
-/// A command of the caller's own, as words between spaces: `HSET user:{1000} field:{10} value`. Each
-/// number is written with as many digits as a key has, `{100}` as one below 100. The word `;` ends a
-/// command and begins another; together they count as one request.
+/// A template for a custom command, as space-separated arguments:
+/// `HSET user:{1000} field:{10} value`.
+///
+/// `{100}` is replaced by a random number below 100, and `{}` by a counter. Both are zero-padded to
+/// 12 digits, like keys. The argument `;` separates commands, which together count as one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pattern {
-    /// Encoded, with zeros where numbers come.
+    /// The encoded commands, with zeros in place of the numbers.
     bytes: Vec<u8>,
-    /// The numbers, and where their digits begin.
+    /// The placeholders, each with the offset of its digits.
     numbers: Vec<(usize, Number)>,
     commands: u32,
 }
@@ -186,45 +189,46 @@ impl Pattern {
     }
 }
 
-/// What is asked, apart from how many ask and for how long.
+/// The requests to generate, independent of the number of clients and the duration.
 #[derive(Clone, Debug)]
 pub struct Workload {
-    /// What is asked in place of the mix.
+    /// A custom command to send instead of the mix.
     pub command: Option<Pattern>,
-    /// The kinds of requests and their shares.
+    /// The request kinds and their weights.
     pub mix: Mix,
-    /// Keys are drawn uniformly from this many.
+    /// The number of distinct keys, from which keys are drawn uniformly.
     pub keys: u64,
-    /// Bytes of every key, at least [`KEY_SIZE_MIN`].
+    /// The length of each key in bytes, at least [`KEY_SIZE_MIN`].
     pub key_size: usize,
-    /// Bytes of every value written.
+    /// The length of each written value in bytes.
     pub value_size: usize,
-    /// Keys in a multiput or multiget.
+    /// The number of keys in a multiput or multiget.
     pub multi: usize,
-    /// Requests sent in one write, before any of their replies is awaited.
+    /// The number of requests sent in one write before waiting for replies.
     pub pipeline: u32,
-    /// How many replicas each write is to be on before the next: a WAIT for them follows the
-    /// requests, in the same write, and is not counted as one. 0 asks for none.
+    /// The number of replicas to wait for after each batch. If it is not 0, a WAIT command follows
+    /// each batch in the same write, and is not counted as a request.
     pub wait: u32,
 }
 
-/// xorshift64*: one multiplication a draw, far cheaper than what a draw is used for, and the same
-/// run of numbers for the same seed on every machine.
+/// The xorshift64* random number generator. It costs one multiplication per number, which is
+/// negligible next to a request, and gives the same sequence for a seed on every machine.
 #[derive(Debug)]
-pub struct Dice(u64);
+pub struct XorShiftRng(u64);
 
-impl Dice {
-    /// Dice for one stream of requests; streams of one seed differ.
+impl XorShiftRng {
+    /// Creates the generator for one request stream. Streams with the same seed produce different
+    /// sequences.
     pub fn new(seed: u64, stream: u64) -> Self {
-        // splitmix64's finisher, because neighbouring seeds must not begin alike.
+        // Apply splitmix64's finaliser, so that adjacent seeds do not start with similar numbers.
         let mut mixed = seed ^ stream.wrapping_add(1).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        // xorshift never leaves 0.
+        // Avoid the state 0, which xorshift never leaves.
         Self((mixed ^ (mixed >> 31)).max(1))
     }
 
-    /// A number below `bound`, by the high bits of a product instead of a division.
+    /// Returns a random number below `bound`. Uses the high bits of a product to avoid a division.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -234,19 +238,19 @@ impl Dice {
     }
 }
 
-/// Where the next key comes from.
+/// The source of key numbers.
 #[derive(Debug)]
 enum Keys {
-    /// Any of the first n, without end.
+    /// An endless sequence of random keys below this bound.
     Uniform(u64),
-    /// Each of these once.
+    /// Each key in the range, once and in order.
     Ascending(Range<u64>),
 }
 
 impl Keys {
-    fn draw(&mut self, dice: &mut Dice) -> u64 {
+    fn draw(&mut self, rng: &mut XorShiftRng) -> u64 {
         match self {
-            Self::Uniform(keys) => dice.below(*keys),
+            Self::Uniform(keys) => rng.below(*keys),
             Self::Ascending(range) => {
                 let key = range.start;
                 range.start += 1;
@@ -256,25 +260,25 @@ impl Keys {
     }
 }
 
-/// One kind's encoded request and where the digits of its keys begin.
+/// An encoded request of one kind, with the offsets of its keys' digits.
 #[derive(Debug)]
 struct Template {
     kind: Kind,
-    /// The share of draws that fall on this kind or an earlier one, out of `Requests::weights`.
-    up_to: u64,
+    /// The cumulative weight of this kind and all earlier ones, out of `Requests::weights`.
+    cumulative_weight: u64,
     bytes: Vec<u8>,
     digits: Vec<usize>,
-    /// The numbers of a [`Pattern`].
+    /// The placeholders of a [`Pattern`].
     numbers: Vec<(usize, Number)>,
 }
 
 impl Template {
     fn of(pattern: &Pattern) -> Self {
         let Pattern { bytes, numbers, .. } = pattern.clone();
-        Self { kind: Kind::Command, up_to: 1, bytes, digits: Vec::new(), numbers }
+        Self { kind: Kind::Command, cumulative_weight: 1, bytes, digits: Vec::new(), numbers }
     }
 
-    fn new(kind: Kind, up_to: u64, workload: &Workload) -> Self {
+    fn new(kind: Kind, cumulative_weight: u64, workload: &Workload) -> Self {
         let (name, keys, valued) = match kind {
             Kind::Get => ("GET", 1, false),
             Kind::Set => ("SET", 1, true),
@@ -298,54 +302,56 @@ impl Template {
                 bytes.extend_from_slice(b"\r\n");
             }
         }
-        Self { kind, up_to, bytes, digits, numbers: Vec::new() }
+        Self { kind, cumulative_weight, bytes, digits, numbers: Vec::new() }
     }
 }
 
-/// What goes out in one write.
+/// The requests sent in one write.
 #[derive(Debug)]
 pub(crate) struct Batch<'a> {
     /// The encoded requests.
     pub bytes: &'a [u8],
-    /// How many of each kind they are.
+    /// The number of requests of each kind.
     pub kinds: ByKind<u32>,
-    /// How many replies they have: one a command, and one of WAIT.
+    /// The number of expected replies: one per command, plus one for WAIT if it is sent.
     pub replies: u32,
 }
 
-/// An endless, or for a prefill a finite, supply of encoded requests.
+/// A generator of encoded requests. It is endless, except when prefilling.
 #[derive(Debug)]
 pub struct Requests {
     templates: Vec<Template>,
     weights: u64,
     keys: Keys,
-    dice: Dice,
-    /// How many commands of a pattern there were.
+    rng: XorShiftRng,
+    /// The value of the `{}` placeholder: the number of requests generated so far.
     nth: u64,
-    /// How many commands a request has.
+    /// The number of commands per request.
     commands: u32,
     pipeline: u32,
-    /// How many digits of a key ever differ from 0, made even: digits are written in pairs.
+    /// The number of trailing key digits that can be non-zero, rounded up to an even number because
+    /// digits are written in pairs.
     digits: usize,
-    /// What follows each batch, encoded: nothing, or WAIT.
+    /// The encoded WAIT command that follows each batch, or empty.
     trailer: Vec<u8>,
-    /// The last batch; with a single kind and no WAIT it always holds a whole pipeline of requests.
+    /// The previous batch. With a single kind and no WAIT, it always holds a full pipeline of
+    /// requests.
     bytes: Vec<u8>,
 }
 
 impl Requests {
-    /// Requests drawn from the workload's mix and keys.
-    pub fn drawn(workload: &Workload, dice: Dice) -> Self {
-        Self::new(workload, Keys::Uniform(workload.keys), dice)
+    /// Creates a generator of random requests from the workload's mix and keys.
+    pub fn drawn(workload: &Workload, rng: XorShiftRng) -> Self {
+        Self::new(workload, Keys::Uniform(workload.keys), rng)
     }
 
-    /// One SET for each of the keys, in order.
+    /// Creates a generator of one SET for each of `keys`, in order.
     pub(crate) fn filling(workload: &Workload, keys: Range<u64>) -> Self {
         let sets = Workload { mix: Mix::only(Kind::Set), command: None, ..workload.clone() };
-        Self::new(&sets, Keys::Ascending(keys), Dice::new(0, 0))
+        Self::new(&sets, Keys::Ascending(keys), XorShiftRng::new(0, 0))
     }
 
-    fn new(workload: &Workload, keys: Keys, dice: Dice) -> Self {
+    fn new(workload: &Workload, keys: Keys, rng: XorShiftRng) -> Self {
         assert!((1..=KEYS_MAX).contains(&workload.keys), "a key has {KEY_DIGITS} digits");
         assert!(workload.key_size >= KEY_SIZE_MIN, "a key has {KEY_SIZE_MIN} bytes at least");
         let mut weights = 0;
@@ -371,10 +377,11 @@ impl Requests {
         let digits = digits.next_multiple_of(2);
         let pipeline = workload.pipeline;
         let commands = workload.command.as_ref().map_or(1, |pattern| pattern.commands);
-        Self { templates, weights, keys, dice, nth: 0, commands, pipeline, digits, trailer, bytes }
+        Self { templates, weights, keys, rng, nth: 0, commands, pipeline, digits, trailer, bytes }
     }
 
-    /// The next batch, of at most `limit` requests; none once nothing is left to ask.
+    /// Returns the next batch of at most `limit` requests, or `None` if there is nothing left to
+    /// send.
     pub(crate) fn next_batch(&mut self, limit: u64) -> Option<Batch<'_>> {
         let mut requests = u64::from(self.pipeline).min(limit);
         if let Keys::Ascending(range) = &self.keys {
@@ -386,20 +393,21 @@ impl Requests {
         let mut kinds = ByKind::default();
         let length = match self.templates.as_slice() {
             [only] if self.trailer.is_empty() => {
-                // The bytes of the last batch are still there: only the digits are new.
+                // The buffer still holds the previous batch, so only the digits need rewriting.
                 kinds[only.kind as usize] = requests as u32;
                 let length = requests as usize * only.bytes.len();
                 for request in self.bytes[..length].chunks_exact_mut(only.bytes.len()) {
-                    patch(request, only, &mut self.keys, &mut self.dice, self.digits);
-                    number(request, only, &mut self.nth, &mut self.dice);
+                    patch(request, only, &mut self.keys, &mut self.rng, self.digits);
+                    number(request, only, &mut self.nth, &mut self.rng);
                 }
                 length
             }
             several => {
                 self.bytes.clear();
                 for _ in 0..requests {
-                    let draw = self.dice.below(self.weights);
-                    let mut drawn = several.iter().filter(|template| draw < template.up_to);
+                    let draw = self.rng.below(self.weights);
+                    let mut drawn =
+                        several.iter().filter(|template| draw < template.cumulative_weight);
                     let Some(template) = drawn.next() else {
                         unreachable!("a draw below the sum of the weights falls on some kind")
                     };
@@ -407,8 +415,8 @@ impl Requests {
                     let begin = self.bytes.len();
                     self.bytes.extend_from_slice(&template.bytes);
                     let request = &mut self.bytes[begin..];
-                    patch(request, template, &mut self.keys, &mut self.dice, self.digits);
-                    number(request, template, &mut self.nth, &mut self.dice);
+                    patch(request, template, &mut self.keys, &mut self.rng, self.digits);
+                    number(request, template, &mut self.nth, &mut self.rng);
                 }
                 self.bytes.extend_from_slice(&self.trailer);
                 self.bytes.len()
@@ -419,19 +427,25 @@ impl Requests {
     }
 }
 
-/// Gives an encoded request new keys.
-fn patch(request: &mut [u8], template: &Template, keys: &mut Keys, dice: &mut Dice, digits: usize) {
+/// Overwrites the keys of an encoded request with new ones.
+fn patch(
+    request: &mut [u8],
+    template: &Template,
+    keys: &mut Keys,
+    rng: &mut XorShiftRng,
+    digits: usize,
+) {
     for &begin in &template.digits {
         let end = begin + KEY_DIGITS;
-        write_digits(&mut request[end - digits..end], keys.draw(dice));
+        write_digits(&mut request[end - digits..end], keys.draw(rng));
     }
 }
 
-/// Gives a command of the caller's own new numbers.
-fn number(request: &mut [u8], template: &Template, nth: &mut u64, dice: &mut Dice) {
+/// Fills in the placeholders of an encoded custom command.
+fn number(request: &mut [u8], template: &Template, nth: &mut u64, rng: &mut XorShiftRng) {
     for &(begin, number) in &template.numbers {
         let drawn = match number {
-            Number::Below(bound) => dice.below(bound),
+            Number::Below(bound) => rng.below(bound),
             Number::Nth => *nth % KEYS_MAX,
         };
         write_digits(&mut request[begin..begin + KEY_DIGITS], drawn);
@@ -485,7 +499,7 @@ mod tests {
     fn encodes_each_kind() {
         let one_key = |mix| {
             let workload = workload(mix, 1, 1);
-            text(&mut Requests::drawn(&workload, Dice::new(1, 0)), 1)
+            text(&mut Requests::drawn(&workload, XorShiftRng::new(1, 0)), 1)
         };
         let key = "$16 key:000000000000";
         assert_eq!(one_key("get"), Some(format!("*2 $3 GET {key} ")));
@@ -496,9 +510,9 @@ mod tests {
     }
 
     #[test]
-    fn longer_keys_and_a_wait_behind_the_batch() {
+    fn encodes_long_keys_and_trailing_wait() {
         let workload = Workload { key_size: 21, wait: 10, ..workload("set", 1, 2) };
-        let mut requests = Requests::drawn(&workload, Dice::new(1, 0));
+        let mut requests = Requests::drawn(&workload, XorShiftRng::new(1, 0));
         let set = "*3 $3 SET $21 key:key:k000000000000 $3 vvv ";
         let wait = "*3 $4 WAIT $2 10 $1 0 ";
         assert_eq!(text(&mut requests, 1), Some(format!("{set}{wait}")));
@@ -510,10 +524,10 @@ mod tests {
     }
 
     #[test]
-    fn a_command_of_ones_own_has_new_numbers_each_time() {
+    fn custom_command_gets_new_numbers_each_time() {
         let command = "ZADD board:{1} {} m{}x".parse().ok();
         let workload = Workload { command, ..workload("get", 1, 2) };
-        let mut requests = Requests::drawn(&workload, Dice::new(1, 0));
+        let mut requests = Requests::drawn(&workload, XorShiftRng::new(1, 0));
         let one = |nth| format!("*4 $4 ZADD $18 board:000000000000 $12 {nth:012} $14 m{nth:012}x ");
         assert_eq!(text(&mut requests, 9), Some(one(0) + &one(1)));
         assert_eq!(text(&mut requests, 1), Some(one(2)));
@@ -523,10 +537,10 @@ mod tests {
     }
 
     #[test]
-    fn commands_that_go_together_are_one_request() {
+    fn multi_command_pattern_counts_as_one_request() {
         let command = "MULTI ; GET {1} ; EXEC".parse().ok();
         let workload = Workload { command, ..workload("get", 1, 2) };
-        let mut requests = Requests::drawn(&workload, Dice::new(0, 0));
+        let mut requests = Requests::drawn(&workload, XorShiftRng::new(0, 0));
         let batch = requests.next_batch(2).unwrap();
         let one = "*1 $5 MULTI *2 $3 GET $12 000000000000 *1 $4 EXEC ".replace(' ', "\r\n");
         assert_eq!(batch.bytes, one.repeat(2).as_bytes());
@@ -535,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn filling_names_every_key_once_and_ends() {
+    fn prefill_writes_every_key_once() {
         let mut requests = Requests::filling(&workload("get", 1001, 7), 95..1001);
         let mut keys = Vec::new();
         while let Some(text) = text(&mut requests, u64::MAX) {
@@ -548,7 +562,7 @@ mod tests {
     #[test]
     fn a_limit_cuts_a_batch_short() {
         for mix in ["set", "get,set"] {
-            let mut requests = Requests::drawn(&workload(mix, 10, 8), Dice::new(1, 0));
+            let mut requests = Requests::drawn(&workload(mix, 10, 8), XorShiftRng::new(1, 0));
             let mut asked =
                 |limit| requests.next_batch(limit).map(|batch| batch.kinds.iter().sum::<u32>());
             assert_eq!(asked(100), Some(8));
@@ -562,7 +576,7 @@ mod tests {
     fn a_seed_repeats_and_streams_differ() {
         let workload = workload("get:2,set:1,multiput:1", KEYS_MAX, 4);
         let run = |seed, stream| {
-            let mut requests = Requests::drawn(&workload, Dice::new(seed, stream));
+            let mut requests = Requests::drawn(&workload, XorShiftRng::new(seed, stream));
             (0..50).filter_map(|_| text(&mut requests, 9)).collect::<String>()
         };
         assert_eq!(run(7, 0), run(7, 0));
@@ -571,9 +585,9 @@ mod tests {
     }
 
     #[test]
-    fn keys_and_kinds_come_in_their_shares() {
+    fn keys_and_kinds_follow_their_distributions() {
         let workload = workload("get:3,set:1", 10, 16);
-        let mut requests = Requests::drawn(&workload, Dice::new(42, 0));
+        let mut requests = Requests::drawn(&workload, XorShiftRng::new(42, 0));
         let mut kinds = ByKind::<u32>::default();
         let mut keys = [0u32; 10];
         for _ in 0..1000 {
@@ -590,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mix_is_read_or_refused_with_the_reason() {
+    fn mix_is_parsed_or_rejected_with_a_reason() {
         assert_eq!(
             "get:90, set:10".parse::<Mix>().map(|mix| mix.to_string()).as_deref(),
             Ok("get:90,set:10")

@@ -3,7 +3,7 @@ use std::net::{SocketAddr, TcpListener};
 use super::requests::{ByKind, Kind};
 use super::*;
 
-/// A server of one question: how does it answer a SET, and how does it read?
+/// Runs a fake server that sends `answer` for every `request_bytes` bytes that it reads.
 fn serve(listener: &TcpListener, connections: usize, answer: &[u8], request_bytes: usize) {
     thread::scope(|scope| {
         for _ in 0..connections {
@@ -46,7 +46,7 @@ fn sets(address: SocketAddr, clients: usize, until: Until) -> Load {
     }
 }
 
-/// Bytes of a SET as [`sets`] sends it with values of this size.
+/// Returns the encoded length of a SET that [`sets`] generates with this value size.
 fn set_bytes(value_size: usize) -> usize {
     "*3\r\n$3\r\nSET\r\n$16\r\nkey:000000000000\r\n$\r\n\r\n".len()
         + value_size.to_string().len()
@@ -60,7 +60,7 @@ fn listen() -> (TcpListener, SocketAddr) {
 }
 
 #[test]
-fn asks_exactly_as_often_as_told() {
+fn sends_exactly_the_requested_count() {
     let (listener, address) = listen();
     let load = Load { threads: 2, ..sets(address, 3, Until::Requests(1001)) };
     let outcome = thread::scope(|scope| {
@@ -72,7 +72,7 @@ fn asks_exactly_as_often_as_told() {
 }
 
 #[test]
-fn fills_every_key_and_says_which_answer_stopped_it() {
+fn prefill_writes_every_key_or_reports_the_first_error() {
     let (listener, address) = listen();
     let load = sets(address, 2, Until::Requests(1));
     thread::scope(|scope| {
@@ -84,7 +84,7 @@ fn fills_every_key_and_says_which_answer_stopped_it() {
         scope.spawn(|| serve(&listener, 2, b"-OOM full\r\n", set_bytes(8)));
         load.fill().expect_err("every SET fails")
     });
-    assert!(matches!(refused, LoadError::NotFilled(1000, first) if first == "OOM full"));
+    assert!(matches!(refused, LoadError::PrefillFailed(1000, first) if first == "OOM full"));
 }
 
 #[test]
@@ -114,22 +114,22 @@ fn a_batch_larger_than_the_socket_arrives_whole() {
 }
 
 #[test]
-fn the_warm_up_is_not_counted_and_seconds_are_told() {
+fn warm_up_is_excluded_and_full_seconds_are_reported() {
     let (listener, address) = listen();
     let warmup = Duration::from_millis(50);
     let until = Until::Elapsed(Duration::from_millis(1050));
     let load = Load { warmup, ..sets(address, 1, until) };
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     let outcome = thread::scope(|scope| {
         scope.spawn(|| serve(&listener, 1, b"+OK\r\n", set_bytes(8)));
-        let tell = |second, tally: &Tally| {
-            told.push((second, tally.operations()));
+        let on_second = |second, tally: &LoadStats| {
+            reported.push((second, tally.operations()));
             ControlFlow::Continue(())
         };
-        load.run(tell).expect("it answers")
+        load.run(on_second).expect("it answers")
     });
-    assert_eq!(told.len(), 1, "the partial second is not told: {told:?}");
-    assert!(told[0].0 == 1 && (1..outcome.tally.operations()).contains(&told[0].1));
+    assert_eq!(reported.len(), 1, "the partial second is not told: {reported:?}");
+    assert!(reported[0].0 == 1 && (1..outcome.tally.operations()).contains(&reported[0].1));
     assert!(outcome.elapsed >= Duration::from_millis(1050));
 }
 
@@ -155,11 +155,11 @@ fn too_many_replies_end_the_load() {
             .run(|_, _| ControlFlow::Continue(()))
             .expect_err("more than asked")
     });
-    assert!(matches!(unasked, LoadError::Unasked(_)), "{unasked}");
+    assert!(matches!(unasked, LoadError::UnexpectedReply(_)), "{unasked}");
 }
 
 #[test]
-fn tells_a_server_that_is_down_from_one_that_loads() {
+fn probe_distinguishes_down_from_loading() {
     let (listener, address) = listen();
     let load = sets(address, 1, Until::Requests(1));
     let loading = thread::scope(|scope| {
@@ -170,16 +170,16 @@ fn tells_a_server_that_is_down_from_one_that_loads() {
     });
     let expected = format!("{address} is not ready: LOADING waiting for nodes 2, 3");
     assert_eq!(loading.to_string(), expected);
-    // The listener is gone.
+    // The listener has been closed.
     let down = load.probe().expect_err("nobody listens");
     assert!(down.to_string().starts_with(&format!("cannot reach {address}: ")), "{down}");
 }
 
 #[test]
-fn a_second_is_told_when_all_workers_have_ended_it() {
+fn second_is_reported_after_all_workers_finish_it() {
     let (reports, inbox) = mpsc::channel();
     let report = |second, whole, gets| {
-        let mut tally = Tally::default();
+        let mut tally = LoadStats::default();
         tally.record([gets, 0, 0, 0, 0], Duration::from_micros(1));
         reports.send(Report { second, whole, tally }).expect("the inbox is open");
     };
@@ -188,8 +188,8 @@ fn a_second_is_told_when_all_workers_have_ended_it() {
     report(1, true, 100);
     report(2, false, 1000);
     drop(reports);
-    let mut told = Vec::new();
-    let total = collect(&inbox, 2, |second, tally| told.push((second, tally.operations())));
-    assert_eq!(told, [(1, 101)]);
+    let mut reported = Vec::new();
+    let total = collect(&inbox, 2, |second, tally| reported.push((second, tally.operations())));
+    assert_eq!(reported, [(1, 101)]);
     assert_eq!(total.operations(), 1111);
 }

@@ -1,9 +1,9 @@
-//! One thread's event loop over its share of the connections.
+//! The event loop of one load generator thread.
 //!
-//! Sockets are registered once for reading and writing, and their events are edges: an edge comes
-//! when bytes arrive or room returns, so a socket costs one read and one write a batch and no
-//! change of registration. A read that does not fill the buffer has emptied the socket, whatever
-//! arrives later is a new edge.
+//! Sockets are registered once, for edge-triggered read and write events. An event fires when data
+//! arrives or send buffer space becomes free, so a batch costs one read and one write and no
+//! re-registration. A read that does not fill the buffer has drained the socket, and later data
+//! triggers a new event.
 
 use std::io::{self, Read, Write};
 use std::mem;
@@ -16,38 +16,38 @@ use mio::{Events, Interest, Poll, Token};
 
 use super::replies::Replies;
 use super::requests::{ByKind, Requests};
-use super::tally::Tally;
-use super::{Channel, LoadError, PATIENCE, closed};
+use super::stats::LoadStats;
+use super::{Channel, LoadError, TIMEOUT, closed};
 
-/// Seconds end within this, whether or not anything arrives.
+/// The poll timeout. It bounds the delay in reporting a second when no replies arrive.
 const TICK: Duration = Duration::from_millis(100);
 const READ_BYTES: usize = 64 * 1024;
 const EVENTS_MAX: usize = 256;
 const SECOND: Duration = Duration::from_secs(1);
 
-/// One second of one worker.
+/// One worker's statistics for one second.
 #[derive(Debug)]
 pub(super) struct Report {
-    /// Which second, counted from 1.
+    /// The number of the second, starting at 1.
     pub(super) second: u64,
-    /// Whether it lasted to its end.
+    /// Whether the report covers a full second.
     pub(super) whole: bool,
-    pub(super) tally: Tally,
+    pub(super) tally: LoadStats,
 }
 
-/// A client: it has at most one batch under way.
+/// A client connection, which has at most one batch in flight.
 #[derive(Debug)]
 pub(super) struct Connection {
     target: String,
     channel: Channel<TcpStream>,
     replies: Replies,
-    /// Replies that the batch under way still lacks.
+    /// The number of replies still expected for the in-flight batch.
     awaited: u32,
-    /// Error replies of the batch under way.
+    /// The number of error replies to the in-flight batch.
     errors: u32,
     kinds: ByKind<u32>,
     sent_at: Option<Instant>,
-    /// The end of a batch for which the socket had no room yet.
+    /// The tail of a batch that did not fit in the socket's send buffer.
     unsent: Vec<u8>,
 }
 
@@ -70,25 +70,25 @@ impl Connection {
     }
 }
 
-/// A thread's share of the load.
+/// The state of one load generator thread.
 #[derive(Debug)]
 pub(super) struct Worker<'a> {
     poll: Poll,
     connections: Vec<Connection>,
     requests: Requests,
-    /// What comes before is warm-up.
+    /// The end of the warm-up, when measurement starts.
     origin: Instant,
     end: Option<Instant>,
-    /// Requests still to send, if their number is what ends the load.
+    /// The number of requests left to send, if the run is limited by request count.
     left: Option<u64>,
     reports: mpsc::Sender<Report>,
-    give_up: &'a AtomicBool,
+    abort: &'a AtomicBool,
     buffer: Vec<u8>,
-    /// Connections with a batch under way.
+    /// The number of connections with a batch in flight.
     busy: usize,
     second: u64,
     second_ends: Instant,
-    tally: Tally,
+    tally: LoadStats,
     last_reply: Instant,
 }
 
@@ -100,7 +100,7 @@ impl<'a> Worker<'a> {
         end: Option<Instant>,
         left: Option<u64>,
         reports: mpsc::Sender<Report>,
-        give_up: &'a AtomicBool,
+        abort: &'a AtomicBool,
     ) -> io::Result<Self> {
         let poll = Poll::new()?;
         for (index, connection) in connections.iter_mut().enumerate() {
@@ -115,17 +115,17 @@ impl<'a> Worker<'a> {
             end,
             left,
             reports,
-            give_up,
+            abort,
             buffer: vec![0; READ_BYTES],
             busy: 0,
             second: 1,
             second_ends: origin + SECOND,
-            tally: Tally::default(),
+            tally: LoadStats::default(),
             last_reply: origin,
         })
     }
 
-    /// Runs to the end and returns the moment of the last reply.
+    /// Runs until the load ends, and returns the time of the last reply.
     pub(super) fn run(mut self) -> Result<Instant, LoadError> {
         let mut events = Events::with_capacity(EVENTS_MAX);
         let mut quiet = Duration::ZERO;
@@ -133,18 +133,18 @@ impl<'a> Worker<'a> {
         for index in 0..self.connections.len() {
             self.send(index, now)?;
         }
-        while self.busy > 0 && !self.give_up.load(Ordering::Relaxed) {
+        while self.busy > 0 && !self.abort.load(Ordering::Relaxed) {
             match self.poll.poll(&mut events, Some(TICK)) {
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => {
-                    return Err(LoadError::Machine(error));
+                    return Err(LoadError::Io(error));
                 }
                 _ => {}
             }
             if events.is_empty() {
                 self.close_seconds(Instant::now());
                 quiet += TICK;
-                if quiet >= PATIENCE {
-                    return Err(LoadError::Silent(self.silent_target()));
+                if quiet >= TIMEOUT {
+                    return Err(LoadError::TimedOut(self.silent_target()));
                 }
                 continue;
             }
@@ -163,7 +163,7 @@ impl<'a> Worker<'a> {
         Ok(self.last_reply)
     }
 
-    /// Sends the next batch, unless the load is over.
+    /// Sends the next batch, unless the run has ended.
     fn send(&mut self, index: usize, now: Instant) -> Result<(), LoadError> {
         let over = self.end.is_some_and(|end| now >= end);
         let warm = now >= self.origin;
@@ -194,7 +194,8 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Reads what is there; when it completes the batch, counts it and sends the next.
+    /// Reads the available replies. If they complete the batch, records the batch and sends the
+    /// next one.
     fn receive(&mut self, index: usize) -> Result<(), LoadError> {
         loop {
             let connection = &mut self.connections[index];
@@ -210,12 +211,12 @@ impl<'a> Worker<'a> {
                 .scan(&self.buffer[..read])
                 .map_err(|error| LoadError::NotResp(connection.target.clone(), error))?;
             let Some(awaited) = connection.awaited.checked_sub(scanned.replies) else {
-                return Err(LoadError::Unasked(connection.target.clone()));
+                return Err(LoadError::UnexpectedReply(connection.target.clone()));
             };
             connection.awaited = awaited;
             connection.errors += scanned.errors;
             if scanned.replies > 0 && awaited == 0 {
-                // One look at the clock ends this batch and begins the next.
+                // One clock reading serves as both the end of this batch and the start of the next.
                 let now = Instant::now();
                 self.count(index, now);
                 self.send(index, now)?;
@@ -256,7 +257,7 @@ impl<'a> Worker<'a> {
 
     fn report(&mut self, whole: bool) {
         let tally = mem::take(&mut self.tally);
-        // A collector that is gone has no use for the report either.
+        // Ignore a send error: if the collector has exited, the report is not needed.
         let _ = self.reports.send(Report { second: self.second, whole, tally });
     }
 
@@ -266,7 +267,7 @@ impl<'a> Worker<'a> {
     }
 }
 
-/// Writes as much as the socket takes now.
+/// Writes as many bytes as the socket accepts without blocking, and returns that count.
 fn write(socket: &mut Channel<TcpStream>, bytes: &[u8]) -> io::Result<usize> {
     let mut written = 0;
     while written < bytes.len() {

@@ -1,12 +1,18 @@
-//! Log lines: when, how grave, which node, which part, what.
+//! Non-blocking logging to standard error.
 //!
-//! The logger is the one thing of a process that all of its nodes share, so a line says whose it
-//! is: each arbiter belongs to one node and remembers which.
+//! Each line has a timestamp, level, node, component and message:
 //!
-//! A thread that logs only hands its line to the writer, a thread of its own, over a bounded queue.
-//! So a standard error stream that is not read, or is closed, or is on a full disk, stops no other
-//! thread: lines that cannot be taken or written are dropped and counted ([`dropped`]), and the
-//! writer says how many once a line gets through again.
+//! ```text
+//! 2024-12-31T23:59:59.999Z WARN  node 2 peer: peer 3 lost, retrying
+//! ```
+//!
+//! Several nodes can run in one process and share the logger. Each worker thread belongs to one
+//! node, and labels its lines with that node's id ([`set_node`]).
+//!
+//! A logging thread only pushes its line onto a bounded queue, which a dedicated writer thread
+//! drains. A blocked or closed standard error, or a full disk, therefore stalls no other thread.
+//! Lines that cannot be queued or written are dropped and counted ([`dropped`]), and the writer
+//! logs the count once output resumes.
 
 #![forbid(unsafe_code)]
 
@@ -23,35 +29,36 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread;
 use std::time::Duration;
 
-/// Lines that may wait for the writer.
+/// The capacity of the queue, in lines.
 const LINES_MAX: usize = 4096;
 
-/// Bytes of one line; a longer one is cut.
+/// The maximum length of a line, in bytes. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 8 << 10;
 
-/// How long a process that ends waits for its last lines to be written, looking so often.
-const LAST_MAX: Duration = Duration::from_millis(500);
-const LAST_LOOK: Duration = Duration::from_millis(5);
+/// How long an exiting process waits for its last lines to be written. It polls every `FLUSH_POLL_INTERVAL`.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 thread_local! {
     static NODE: Cell<Option<NodeId>> = const { Cell::new(None) };
 }
 
-/// The way to the writer, once there is one.
+/// The queue to the writer thread, set by `init`.
 static QUEUE: OnceLock<Queue> = OnceLock::new();
 
-/// Says that this thread's lines are the node's.
+/// Labels all further log lines from this thread with `node`.
 pub fn set_node(node: NodeId) {
     NODE.set(Some(node));
 }
 
-/// Begins to log to the standard error stream. A panic is logged too, before the process ends.
+/// Starts logging to standard error, and installs a panic hook that logs the panic and aborts the
+/// process.
 ///
 /// # Errors
-/// When the process has a logger already.
+/// Fails if the process already has a logger, or if the writer thread cannot start.
 pub fn init(level: LevelFilter, clock: fn() -> quorate_base::ids::Millis) -> Result<(), String> {
     let (queue, lines) = Queue::new(LINES_MAX);
-    let stamp: Stamp = Box::new(move |dropped| {
+    let drop_notice: DropNotice = Box::new(move |dropped| {
         let message = format_args!("{dropped} log lines were dropped");
         line(clock().0, log::Level::Warn, None, "logging", &message)
     });
@@ -67,11 +74,11 @@ pub fn init(level: LevelFilter, clock: fn() -> quorate_base::ids::Millis) -> Res
         }))
         .apply()
         .map_err(|error| error.to_string())?;
-    // Here and not in the dispatcher, so that it can be changed.
+    // Set the level globally rather than in the dispatcher, so that it can change at runtime.
     log::set_max_level(level);
     QUEUE.set(queue).map_err(|_| "the process has a logger already".to_owned())?;
-    // A handle of its own: the lock of the standard one may be held by a thread that waits for a
-    // reader.
+    // Duplicate the handle, because a thread that is blocked on a write may hold the standard
+    // handle's lock.
     let out: Box<dyn Write + Send> = match io::stderr().as_fd().try_clone_to_owned() {
         Ok(stderr) => Box::new(File::from(stderr)),
         Err(_) => Box::new(io::stderr()),
@@ -79,7 +86,7 @@ pub fn init(level: LevelFilter, clock: fn() -> quorate_base::ids::Millis) -> Res
     let writer = thread::Builder::new().name("log lines".into());
     let writing = move || {
         if let Some(queue) = QUEUE.get() {
-            Writer::new(out).run(lines.iter(), queue, &stamp);
+            Writer::new(out).run(lines.iter(), queue, &drop_notice);
         }
     };
     writer.spawn(writing).map_err(|error| format!("cannot start the log's writer: {error}"))?;
@@ -89,34 +96,35 @@ pub fn init(level: LevelFilter, clock: fn() -> quorate_base::ids::Millis) -> Res
             std::backtrace::BacktraceStatus::Captured => format!("\n{trace}"),
             _ => String::new(),
         };
-        last(&format!("quorate: {panic}{trace}"));
-        // A node must not go on without one of its threads, in whichever way it was built.
+        log_final_line(&format!("quorate: {panic}{trace}"));
+        // Abort regardless of the build's panic strategy: a node must not continue with a dead
+        // thread.
         std::process::abort();
     }));
     Ok(())
 }
 
-/// How many lines were dropped since the process began.
+/// Returns the number of lines dropped since the process started.
 pub fn dropped() -> u64 {
     QUEUE.get().map_or(0, |queue| queue.dropped.load(Ordering::Relaxed))
 }
 
-/// The last line of a process that is about to end, after all that was logged before it. Lines that
-/// come later are dropped. Waits until it is written, for [`LAST_MAX`] at most.
-pub fn last(text: &str) {
+/// Logs the final line of an exiting process, after all queued lines. Later lines are dropped.
+/// Waits at most [`FLUSH_TIMEOUT`] for the line to be written.
+pub fn log_final_line(text: &str) {
     match QUEUE.get() {
         Some(queue) => queue.close(text.to_owned()),
-        // It may not be read.
+        // Ignore errors, because standard error may be closed.
         None => drop(writeln!(io::stderr(), "{text}")),
     }
 }
 
-/// Lines on their way to the writer.
+/// The bounded queue of lines for the writer thread.
 #[derive(Debug)]
 struct Queue {
     lines: SyncSender<String>,
-    taken: AtomicU64,
-    /// Lines that the writer is done with, written or not.
+    queued: AtomicU64,
+    /// The number of lines that the writer has processed, successfully or not.
     done: AtomicU64,
     dropped: AtomicU64,
     closed: AtomicBool,
@@ -127,7 +135,7 @@ impl Queue {
         let (lines, receiver) = sync_channel(lines_max);
         let queue = Queue {
             lines,
-            taken: AtomicU64::new(0),
+            queued: AtomicU64::new(0),
             done: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
             closed: AtomicBool::new(false),
@@ -135,7 +143,7 @@ impl Queue {
         (queue, receiver)
     }
 
-    /// Takes a line for the writer, or drops it. Never waits.
+    /// Queues a line, or drops it if the queue is full or closed. Never blocks.
     fn offer(&self, mut line: String) {
         if self.closed.load(Ordering::Relaxed) {
             return self.drop_one();
@@ -151,7 +159,7 @@ impl Queue {
 
     fn put(&self, line: String) -> Result<(), TrySendError<String>> {
         self.lines.try_send(line)?;
-        self.taken.fetch_add(1, Ordering::Relaxed);
+        self.queued.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
@@ -159,50 +167,57 @@ impl Queue {
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Takes the last line, and waits until the writer is done with it.
+    /// Queues the final line, and waits up to `FLUSH_TIMEOUT` for the writer to process it.
     fn close(&self, mut line: String) {
         if self.closed.swap(true, Ordering::Relaxed) {
-            // The process ends for the reason that was told first.
+            // Only the first exit reason is logged.
             return;
         }
-        let mut left = LAST_MAX.as_millis() / LAST_LOOK.as_millis();
+        let mut left = FLUSH_TIMEOUT.as_millis() / FLUSH_POLL_INTERVAL.as_millis();
         while let Err(TrySendError::Full(back)) = self.put(line) {
             if left == 0 {
                 return self.drop_one();
             }
             left -= 1;
             line = back;
-            thread::sleep(LAST_LOOK);
+            thread::sleep(FLUSH_POLL_INTERVAL);
         }
-        while self.done.load(Ordering::Relaxed) < self.taken.load(Ordering::Relaxed) && left > 0 {
+        while self.done.load(Ordering::Relaxed) < self.queued.load(Ordering::Relaxed) && left > 0 {
             left -= 1;
-            thread::sleep(LAST_LOOK);
+            thread::sleep(FLUSH_POLL_INTERVAL);
         }
     }
 }
 
-/// The line that tells how many were dropped.
-type Stamp = Box<dyn Fn(u64) -> String + Send>;
+/// A function that formats the notice about a number of dropped lines.
+type DropNotice = Box<dyn Fn(u64) -> String + Send>;
 
-/// Writes the lines, on a thread of its own.
+/// The writer thread's state.
 struct Writer<W> {
     out: W,
-    /// How many dropped lines it has told of.
-    told: u64,
-    /// The last line got out in part.
+    /// The number of dropped lines reported so far.
+    reported_drops: u64,
+    /// Whether the previous line was only partly written.
     mid_line: bool,
 }
 
 impl<W: Write> Writer<W> {
     fn new(out: W) -> Writer<W> {
-        Writer { out, told: 0, mid_line: false }
+        Writer { out, reported_drops: 0, mid_line: false }
     }
 
-    fn run(&mut self, lines: impl Iterator<Item = String>, queue: &Queue, stamp: &Stamp) {
+    fn run(
+        &mut self,
+        lines: impl Iterator<Item = String>,
+        queue: &Queue,
+        drop_notice: &DropNotice,
+    ) {
         for line in lines {
             let dropped = queue.dropped.load(Ordering::Relaxed);
-            if dropped > self.told && self.write(&stamp(dropped - self.told)) {
-                self.told = dropped;
+            if dropped > self.reported_drops
+                && self.write(&drop_notice(dropped - self.reported_drops))
+            {
+                self.reported_drops = dropped;
             }
             if !self.write(&line) {
                 queue.drop_one();
@@ -211,7 +226,7 @@ impl<W: Write> Writer<W> {
         }
     }
 
-    /// Whether the line got out whole.
+    /// Writes one line, and returns whether it was written completely.
     fn write(&mut self, line: &str) -> bool {
         let begin = if self.mid_line { "\n" } else { "" };
         let bytes = [begin, line, "\n"].concat().into_bytes();
@@ -231,8 +246,8 @@ impl<W: Write> Writer<W> {
     }
 }
 
-/// One line. What clients and peers sent may be part of the message and must not be able to forge
-/// another line or to move the reader's cursor, so control characters are written out.
+/// Formats one log line. Control characters are escaped, so that input from clients or peers cannot
+/// forge a line or move the terminal's cursor.
 fn line(
     millis: u64,
     level: log::Level,
@@ -251,7 +266,7 @@ fn line(
     line
 }
 
-/// Milliseconds since the Unix epoch as RFC 3339 has them, in UTC.
+/// Formats milliseconds since the Unix epoch as an RFC 3339 timestamp in UTC.
 fn timestamp(millis: u64) -> String {
     let (seconds, millis) = (millis / 1000, millis % 1000);
     let (days, seconds) = (seconds / 86_400, seconds % 86_400);
@@ -260,8 +275,8 @@ fn timestamp(millis: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{millis:03}Z")
 }
 
-/// A day since the Unix epoch as year, month and day. After Hinnant's `civil_from_days`: years
-/// begin in March, so that the leap day is the last of its year.
+/// Converts days since the Unix epoch to a year, month and day, using Hinnant's `civil_from_days`.
+/// The algorithm starts years in March, so that the leap day comes last.
 fn civil(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;
     let (era, day_of_era) = (days / 146_097, days % 146_097);
@@ -280,7 +295,7 @@ mod tests {
     use std::cell::RefCell;
     use std::rc::Rc;
 
-    /// A stream with room for so many bytes.
+    /// A stream that accepts a limited number of bytes.
     #[derive(Clone, Default)]
     struct Stream(Rc<RefCell<(usize, Vec<u8>)>>);
 
@@ -312,33 +327,34 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_taken_or_written_is_dropped_and_told() {
+    fn dropped_lines_are_counted_and_reported() {
         let (queue, lines) = Queue::new(3);
-        let stamp: Stamp = Box::new(|dropped| format!("{dropped} dropped"));
+        let drop_notice: DropNotice = Box::new(|dropped| format!("{dropped} dropped"));
         let stream = Stream::default();
         let mut writer = Writer::new(stream.clone());
         let dropped = |queue: &Queue| queue.dropped.load(Ordering::Relaxed);
 
-        // One more than the queue holds; the stream takes one and a half.
+        // Offer one line more than the queue holds. The stream has space for the notice and one and
+        // a half lines.
         ["one", "two", "three", "four"].iter().for_each(|line| queue.offer((*line).to_owned()));
         assert_eq!(dropped(&queue), 1);
         stream.give_room("1 dropped\none\ntw".len());
-        writer.run(lines.try_iter(), &queue, &stamp);
+        writer.run(lines.try_iter(), &queue, &drop_notice);
         assert_eq!((stream.text().as_str(), dropped(&queue)), ("1 dropped\none\ntw", 3));
 
-        // It works again: what is told of begins a line.
+        // Once the stream recovers, the notice starts on a new line.
         stream.give_room(1 << 20);
         queue.offer("x".repeat(LINE_BYTES_MAX + 1));
-        writer.run(lines.try_iter(), &queue, &stamp);
+        writer.run(lines.try_iter(), &queue, &drop_notice);
         let cut = "x".repeat(LINE_BYTES_MAX);
         assert_eq!(stream.text(), format!("1 dropped\none\ntw\n2 dropped\n{cut}…\n"));
     }
 
     #[test]
-    fn the_last_line_waits_for_the_writer_and_no_longer_than_it_may() {
+    fn final_line_waits_for_writer_until_timeout() {
         let (queue, lines) = Queue::new(1);
         queue.offer("first".to_owned());
-        // There is no writer: the line is given up.
+        // Without a writer, the final line is dropped after the timeout.
         queue.close("why".to_owned());
         assert_eq!(lines.try_iter().collect::<Vec<_>>(), ["first"]);
 
@@ -346,9 +362,9 @@ mod tests {
         let queue = &queue;
         let stream = thread::scope(|scope| {
             let writing = scope.spawn(move || {
-                let stamp: Stamp = Box::new(|dropped| format!("{dropped} dropped"));
+                let drop_notice: DropNotice = Box::new(|dropped| format!("{dropped} dropped"));
                 let mut writer = Writer::new(Vec::new());
-                writer.run(lines.iter().take(2), queue, &stamp);
+                writer.run(lines.iter().take(2), queue, &drop_notice);
                 writer.out
             });
             queue.offer("first".to_owned());

@@ -1,4 +1,4 @@
-//! The arguments of a library function, and its errors in the words of Lua's own libraries.
+//! Argument checks for library functions, with the same error messages as Lua's own libraries.
 
 use super::Interrupted;
 use super::number;
@@ -21,19 +21,20 @@ impl LuaType {
 }
 
 impl<'a> Stack<'a> {
-    /// Raises a message as it is.
+    /// Raises `message` as an error, without a location prefix.
     #[cold]
     pub(crate) fn raise(&mut self, message: &[u8]) -> Thrown {
         self.truncate(0);
-        // If the message does not fit, the run has ended, and that is raised instead.
+        // If the message exceeds the memory budget, the run is interrupted and that takes
+        // precedence.
         self.push_bytes(message).err().unwrap_or(Thrown)
     }
 
-    /// Raises a message that begins with the caller's place.
+    /// Raises `message` as an error, prefixed with the caller's source location.
     #[cold]
     pub(crate) fn fail(&mut self, message: impl AsRef<[u8]>) -> Thrown {
         self.truncate(0);
-        self.push_place();
+        self.push_location();
         let message = [self.bytes(-1).unwrap_or_default(), message.as_ref()].concat();
         self.raise(&message)
     }
@@ -55,33 +56,33 @@ impl<'a> Stack<'a> {
         if holds { Ok(()) } else { Err(self.bad_argument(at, why)) }
     }
 
-    /// The type of an argument.
-    pub(crate) fn given(&self, at: i32) -> LuaType {
+    /// Returns the type of an argument, or `Absent` if it was not passed.
+    pub(crate) fn argument_type(&self, at: i32) -> LuaType {
         if at > self.arguments() { LuaType::Absent } else { self.kind(at) }
     }
 
     pub(crate) fn is_omitted(&self, at: i32) -> bool {
-        matches!(self.given(at), LuaType::Absent | LuaType::Nil)
+        matches!(self.argument_type(at), LuaType::Absent | LuaType::Nil)
     }
 
-    pub(crate) fn need_any(&mut self, at: i32) -> Fallible {
+    pub(crate) fn check_any(&mut self, at: i32) -> Fallible {
         self.require(at <= self.arguments(), at, "value expected")
     }
 
-    pub(crate) fn need(&mut self, at: i32, kind: LuaType) -> Fallible {
-        if self.given(at) == kind { Ok(()) } else { Err(self.bad_type(at, kind)) }
+    pub(crate) fn check_type(&mut self, at: i32, kind: LuaType) -> Fallible {
+        if self.argument_type(at) == kind { Ok(()) } else { Err(self.bad_type(at, kind)) }
     }
 
-    pub(crate) fn need_bytes(&mut self, at: i32) -> Fallible<&'a [u8]> {
+    pub(crate) fn check_bytes(&mut self, at: i32) -> Fallible<&'a [u8]> {
         self.pinned(at).ok_or_else(|| self.bad_type(at, LuaType::String))
     }
 
     pub(crate) fn bytes_or(&mut self, at: i32, default: &'a [u8]) -> Fallible<&'a [u8]> {
-        if self.is_omitted(at) { Ok(default) } else { self.need_bytes(at) }
+        if self.is_omitted(at) { Ok(default) } else { self.check_bytes(at) }
     }
 
-    pub(crate) fn need_number(&mut self, at: i32) -> Fallible<f64> {
-        match self.given(at) {
+    pub(crate) fn check_number(&mut self, at: i32) -> Fallible<f64> {
+        match self.argument_type(at) {
             LuaType::Number => {}
             LuaType::String if self.is_numeric(at) => self.spend(50 + self.length(at))?,
             _ => return Err(self.bad_type(at, LuaType::Number)),
@@ -89,34 +90,37 @@ impl<'a> Stack<'a> {
         Ok(self.number(at))
     }
 
-    pub(crate) fn need_integer(&mut self, at: i32) -> Fallible<i64> {
-        self.need_number(at).map(number::truncate)
+    pub(crate) fn check_integer(&mut self, at: i32) -> Fallible<i64> {
+        self.check_number(at).map(number::truncate)
     }
 
     pub(crate) fn integer_or(&mut self, at: i32, default: i64) -> Fallible<i64> {
-        if self.is_omitted(at) { Ok(default) } else { self.need_integer(at) }
+        if self.is_omitted(at) { Ok(default) } else { self.check_integer(at) }
     }
 
-    /// Pushes a copy of each argument from `first` on. Returns their number.
+    /// Pushes a copy of each argument from `first` onwards. Returns the number of values pushed.
     pub(crate) fn push_arguments(&mut self, first: i32) -> Fallible<i32> {
         let count = (self.arguments() - first + 1).max(0);
-        if !self.has_room(count as usize + 2) {
+        if !self.check_stack(count as usize + 2) {
             return Err(self.fail("stack overflow (too many arguments)"));
         }
         (first..=self.arguments()).for_each(|at| self.push_copy(at));
         Ok(count)
     }
 
-    /// Ends the run if a call's strings together pass the memory limit. A script can pass one
-    /// large string thousands of times.
-    pub(crate) fn weigh(&self, bytes: usize) -> Fallible {
+    /// Charges for the total size of a call's string arguments, and interrupts the run if that
+    /// exceeds the memory limit. A script can pass the same large string thousands of times.
+    pub(crate) fn charge_argument_bytes(&self, bytes: usize) -> Fallible {
         if bytes > self.budget().allowance() {
-            return Err(self.end(Interrupted::OutOfMemory));
+            return Err(self.interrupt(Interrupted::OutOfMemory));
         }
         self.spend(bytes)
     }
 
     fn bad_type(&mut self, at: i32, kind: LuaType) -> Thrown {
-        self.bad_argument(at, &format!("{} expected, got {}", kind.name(), self.given(at).name()))
+        self.bad_argument(
+            at,
+            &format!("{} expected, got {}", kind.name(), self.argument_type(at).name()),
+        )
     }
 }

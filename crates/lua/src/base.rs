@@ -1,10 +1,11 @@
-//! The functions of Lua's base library that the sandbox replaces or guards.
+//! The functions of Lua's base library that the sandbox replaces or wraps.
 //!
-//! Those that catch errors let the end of a run pass. Those with raw access respect seals.
+//! Functions that catch errors still propagate an interruption of the run. Functions with raw table
+//! access respect read-only proxies.
 
 use super::buffer::Metered;
 use super::number;
-use super::sandbox::Fixture;
+use super::sandbox::RegistrySlot;
 use super::stack::{ALL, DELEGATE, Fallible, LuaType, Stack, Thrown, before_nul, upvalue};
 
 pub(super) fn install(lua: &mut Stack<'_>) {
@@ -37,10 +38,11 @@ pub(super) fn install_coroutines(lua: &mut Stack<'_>) {
     lua.define(&[("resume", resume)]);
 }
 
-/// Guards a C function that reads each of any number of strings.
-pub(super) fn weighed(lua: &mut Stack<'_>) -> Fallible<i32> {
+/// Charges for all string arguments, then delegates to the original C function. Used for variadic
+/// functions that read every argument.
+pub(super) fn charge_and_delegate(lua: &mut Stack<'_>) -> Fallible<i32> {
     let weight = |at| if lua.kind(at) == LuaType::String { lua.length(at) } else { 0 };
-    lua.weigh((1..=lua.arguments()).map(weight).fold(0, usize::saturating_add))?;
+    lua.charge_argument_bytes((1..=lua.arguments()).map(weight).fold(0, usize::saturating_add))?;
     lua.spend(100 * lua.arguments() as usize).map(|()| DELEGATE)
 }
 
@@ -50,11 +52,11 @@ fn read_raw(lua: &mut Stack<'_>) -> Fallible<i32> {
 }
 
 fn write_raw(lua: &mut Stack<'_>) -> Fallible<i32> {
-    lua.need_writable(1).map(|()| DELEGATE)
+    lua.check_writable(1).map(|()| DELEGATE)
 }
 
 fn pairs(lua: &mut Stack<'_>) -> Fallible<i32> {
-    lua.need(1, LuaType::Table)?;
+    lua.check_type(1, LuaType::Table)?;
     let next = if lua.is_sealed(1) { 2 } else { 1 };
     lua.push_copy(upvalue(next));
     lua.push_copy(1);
@@ -71,14 +73,14 @@ fn getmetatable(lua: &mut Stack<'_>) -> Fallible<i32> {
     Ok(1)
 }
 
-/// As in Redis, an error table is caught as its text.
+/// Implements `pcall`. As in Redis, a caught error table is returned as its `err` text.
 fn pcall(lua: &mut Stack<'_>) -> Fallible<i32> {
-    lua.need_any(1)?;
+    lua.check_any(1)?;
     lua.push_bool(true);
     if lua.call_arguments().is_ok() {
         return Ok(lua.top());
     }
-    lua.alive()?;
+    lua.check_interrupted()?;
     if lua.kind(-1) == LuaType::Table
         && !matches!(lua.push_field(-1, "err"), LuaType::String | LuaType::Number)
     {
@@ -90,7 +92,7 @@ fn pcall(lua: &mut Stack<'_>) -> Fallible<i32> {
 }
 
 fn xpcall(lua: &mut Stack<'_>) -> Fallible<i32> {
-    lua.need_any(2)?;
+    lua.check_any(2)?;
     lua.push_copy(2);
     if lua.kind(2) == LuaType::Function {
         lua.push_native(handle, 1);
@@ -99,15 +101,15 @@ fn xpcall(lua: &mut Stack<'_>) -> Fallible<i32> {
     lua.push_bool(true);
     lua.push_copy(1);
     if lua.call_handled(0, ALL, handler).is_err() {
-        lua.alive()?;
+        lua.check_interrupted()?;
         lua.push_bool(false);
         lua.replace(handler + 1);
     }
     Ok(lua.top() - handler)
 }
 
-/// Calls a script's error handler, but not at the end of a run: Lua has no hook in the handler of
-/// an error that the hook raised, so a loop there could never be stopped.
+/// Calls a script's `xpcall` handler, unless the run has been interrupted. Lua disables the hook
+/// while it handles an error raised by the hook, so a loop in the handler could never be stopped.
 fn handle(lua: &mut Stack<'_>) -> Fallible<i32> {
     lua.push_copy(upvalue(1));
     lua.push_copy(1);
@@ -118,16 +120,16 @@ fn handle(lua: &mut Stack<'_>) -> Fallible<i32> {
 }
 
 fn loadstring(lua: &mut Stack<'_>) -> Fallible<i32> {
-    let source = lua.need_bytes(1)?;
+    let source = lua.check_bytes(1)?;
     let name = lua.bytes_or(2, source)?;
     let compiled = lua.compile(source, name);
     function_or_message(lua, compiled)
 }
 
-/// Reads all pieces first, so that no script runs while the parser is at work.
+/// Implements `load`. Reads the whole source first, so that no script code runs during parsing.
 fn load(lua: &mut Stack<'_>) -> Fallible<i32> {
     let name = lua.bytes_or(2, b"=(load)")?;
-    lua.need(1, LuaType::Function)?;
+    lua.check_type(1, LuaType::Function)?;
     let mut bytes = Vec::new();
     let mut source = Metered::new(lua.budget(), &mut bytes);
     let compiled = loop {
@@ -148,7 +150,7 @@ fn load(lua: &mut Stack<'_>) -> Fallible<i32> {
 }
 
 fn function_or_message(lua: &mut Stack<'_>, compiled: Fallible) -> Fallible<i32> {
-    lua.alive()?;
+    lua.check_interrupted()?;
     if compiled.is_ok() {
         return Ok(1);
     }
@@ -157,13 +159,13 @@ fn function_or_message(lua: &mut Stack<'_>, compiled: Fallible) -> Fallible<i32>
     Ok(2)
 }
 
-/// Replaces Lua's `unpack` with one that counts its work.
+/// Replaces Lua's `unpack` with a version that charges for its work.
 fn unpack(lua: &mut Stack<'_>) -> Fallible<i32> {
-    lua.need(1, LuaType::Table)?;
+    lua.check_type(1, LuaType::Table)?;
     let first = lua.integer_or(2, 1)? as i32;
     let last = lua.integer_or(3, lua.length(1) as i64)? as i32;
     let count = (i64::from(last) - i64::from(first) + 1).max(0) as usize;
-    if !lua.has_room(count) {
+    if !lua.check_stack(count) {
         return Err(lua.fail("too many results to unpack"));
     }
     lua.spend(8 * count)?;
@@ -171,9 +173,10 @@ fn unpack(lua: &mut Stack<'_>) -> Fallible<i32> {
     Ok(count as i32)
 }
 
-/// Shows an object with a serial number. Its address would differ from run to run.
+/// Implements `tostring`. Objects are shown with a serial number, because addresses would differ
+/// between runs.
 fn tostring(lua: &mut Stack<'_>) -> Fallible<i32> {
-    let kind = lua.given(1);
+    let kind = lua.argument_type(1);
     if kind == LuaType::Number {
         return lua.push_bytes(&number::print(lua.number(1), 14)).map(|()| 1);
     }
@@ -188,9 +191,9 @@ fn tostring(lua: &mut Stack<'_>) -> Fallible<i32> {
         lua.push_table(0);
         lua.define_text("__mode", "k");
         lua.set_metatable(-2);
-        lua.keep(Fixture::Numbered);
+        lua.store_in_registry(RegistrySlot::Numbered);
     }
-    lua.push_fixture(Fixture::Numbered);
+    lua.push_from_registry(RegistrySlot::Numbered);
     let numbers = lua.top();
     lua.push_copy(1);
     if lua.get(numbers) == LuaType::Nil {
@@ -204,7 +207,8 @@ fn tostring(lua: &mut Stack<'_>) -> Fallible<i32> {
     Ok(1)
 }
 
-/// A script may ask for a collection, but it cannot stop or tune the collector.
+/// Implements `collectgarbage`. A script may request a collection, but cannot stop or tune the
+/// collector.
 fn collectgarbage(lua: &mut Stack<'_>) -> Fallible<i32> {
     match before_nul(lua.bytes_or(1, b"collect")?) {
         b"collect" => lua.collect().map(|()| lua.push_number(0.0))?,
@@ -217,7 +221,7 @@ fn collectgarbage(lua: &mut Stack<'_>) -> Fallible<i32> {
 }
 
 fn resume(lua: &mut Stack<'_>) -> Fallible<i32> {
-    lua.require(lua.given(1) == LuaType::Thread, 1, "coroutine expected")?;
+    lua.require(lua.argument_type(1) == LuaType::Thread, 1, "coroutine expected")?;
     lua.push_copy(upvalue(1));
     let count = lua.push_arguments(1)?;
     lua.call_resuming(1, count)?;
@@ -226,7 +230,7 @@ fn resume(lua: &mut Stack<'_>) -> Fallible<i32> {
 
 fn wrap(lua: &mut Stack<'_>) -> Fallible<i32> {
     lua.require(
-        lua.given(1) == LuaType::Function && !lua.is_native(1),
+        lua.argument_type(1) == LuaType::Function && !lua.is_native(1),
         1,
         "Lua function expected",
     )?;
@@ -238,7 +242,8 @@ fn wrap(lua: &mut Stack<'_>) -> Fallible<i32> {
     Ok(1)
 }
 
-/// Its upvalues are Lua's `resume` and the coroutine.
+/// Implements the function that `coroutine.wrap` returns. Its upvalues are Lua's `resume` and the
+/// coroutine.
 fn resume_wrapped(lua: &mut Stack<'_>) -> Fallible<i32> {
     lua.push_copy(upvalue(1));
     lua.push_copy(upvalue(2));

@@ -19,29 +19,30 @@ pub(super) fn install(lua: &mut Stack<'_>) {
     ]);
 }
 
-/// Adding 2^52 + 2^51 rounds a number and leaves it, modulo 2^32, in the low bits of the double.
-fn need_bits(lua: &mut Stack<'_>, at: i32) -> Fallible<u32> {
-    Ok((lua.need_number(at)? + (3_u64 << 51) as f64).to_bits() as u32)
+/// Converts an argument to 32 bits. Adding 2^52 + 2^51 rounds the number and leaves it, modulo
+/// 2^32, in the low bits of the double.
+fn check_bits(lua: &mut Stack<'_>, at: i32) -> Fallible<u32> {
+    Ok((lua.check_number(at)? + (3_u64 << 51) as f64).to_bits() as u32)
 }
 
 fn unary(lua: &mut Stack<'_>, apply: fn(u32) -> u32) -> Fallible<i32> {
-    let bits = apply(need_bits(lua, 1)?);
+    let bits = apply(check_bits(lua, 1)?);
     lua.push_number(f64::from(bits as i32));
     Ok(1)
 }
 
 fn fold(lua: &mut Stack<'_>, count: i32, apply: fn(u32, u32) -> u32) -> Fallible<i32> {
-    let mut bits = need_bits(lua, 1)?;
+    let mut bits = check_bits(lua, 1)?;
     for at in (2..=count).rev() {
-        bits = apply(bits, need_bits(lua, at)?);
+        bits = apply(bits, check_bits(lua, at)?);
     }
     lua.push_number(f64::from(bits as i32));
     Ok(1)
 }
 
 fn tohex(lua: &mut Stack<'_>) -> Fallible<i32> {
-    let bits = need_bits(lua, 1)?;
-    let width = if lua.arguments() < 2 { 8 } else { need_bits(lua, 2)? as i32 };
+    let bits = check_bits(lua, 1)?;
+    let width = if lua.arguments() < 2 { 8 } else { check_bits(lua, 2)? as i32 };
     let digits = if width < 0 { format!("{bits:08X}") } else { format!("{bits:08x}") };
     lua.push_name(&digits[8 - width.unsigned_abs().min(8) as usize..]);
     Ok(1)

@@ -1,49 +1,51 @@
-//! The account of a run's memory and work. Once a run has ended, it stays ended.
+//! Memory and work accounting for a run. An interrupted run stays interrupted.
 //!
-//! Work is counted in units of about a nanosecond. An instruction of Lua has no fixed price: one
-//! comparison or one call of `next` may read a whole string or table. So the price follows the
-//! largest block of memory that the script can reach, and large blocks make polls more frequent.
+//! Work is counted in units of about a nanosecond. A Lua instruction has no fixed cost: one
+//! comparison or one call to `next` may read a whole string or table. The estimated cost therefore
+//! scales with the largest allocation that the script can reach, so large allocations make host
+//! polls more frequent.
 
 use std::cell::Cell;
 
 use super::Interrupted;
 
-/// The work between two polls of the host.
-const SLICE: usize = 1 << 16;
-/// The bounds of the number of instructions between two polls.
+/// The number of work units between two polls of the host.
+const WORK_PER_POLL: usize = 1 << 16;
+/// The bounds on the stride, which is the number of instructions between two polls.
 const STRIDE_MIN: usize = 4;
 const STRIDE_MAX: usize = 4096;
-/// The bytes that the instructions between two polls may read at worst.
+/// The worst-case number of bytes that instructions may read between two polls.
 const STRIDE_BYTES: usize = 16 << 20;
-/// The highest memory limit. Below it no table and no token can overflow Lua's 32-bit counters.
+/// The maximum memory limit, in bytes. Below it, no table or token can overflow Lua's 32-bit
+/// counters.
 const MEMORY_MAX: usize = 1 << 30;
 
-/// What a state has used, and what the present run may still use.
+/// The resource usage of a Lua state, and the limits of the current run.
 #[derive(Debug, Default)]
 pub(super) struct Budget {
-    /// The bytes that Lua has now, garbage included.
+    /// The bytes currently allocated by Lua, including garbage.
     used: Cell<usize>,
-    /// The bytes that Lua has ever asked for. It wraps.
+    /// The cumulative bytes allocated by Lua. Wraps on overflow.
     requested: Cell<usize>,
-    /// The bytes in the run's buffers outside Lua.
+    /// The bytes in the run's buffers outside the Lua heap.
     held: Cell<usize>,
     allowance: Cell<usize>,
     ceiling: Cell<usize>,
     collect_at: Cell<usize>,
     largest: Cell<usize>,
     work: Cell<usize>,
-    ended: Cell<Option<Interrupted>>,
+    interrupted: Cell<Option<Interrupted>>,
 }
 
 impl Budget {
-    /// Begins a run that may add `memory_max` bytes to what is there.
+    /// Starts a run that may allocate `memory_max` bytes on top of the current usage.
     pub(crate) fn begin(&self, memory_max: usize) {
         self.allowance.set(memory_max.min(MEMORY_MAX));
         self.ceiling.set(self.used() + self.allowance());
         self.held.set(0);
         self.work.set(0);
-        self.ended.set(None);
-        self.plan_collection();
+        self.interrupted.set(None);
+        self.schedule_collection();
     }
 
     pub(crate) fn used(&self) -> usize {
@@ -58,12 +60,12 @@ impl Budget {
         self.allowance.get()
     }
 
-    /// The bytes that the run may still take.
+    /// Returns the number of bytes that the run may still allocate.
     pub(crate) fn free(&self) -> usize {
         self.ceiling.get().saturating_sub(self.used() + self.held.get())
     }
 
-    /// A block of Lua has changed its size.
+    /// Records that a Lua allocation changed from `old` to `new` bytes.
     pub(crate) fn resized(&self, old: usize, new: usize) {
         self.used.set(self.used() - old + new);
         self.requested.set(self.requested().wrapping_add(new.saturating_sub(old)));
@@ -77,8 +79,9 @@ impl Budget {
         self.held.set(self.held.get().saturating_sub(bytes));
     }
 
-    /// Lua 5.1 cannot collect when an allocation fails, so we collect halfway to the limit.
-    pub(crate) fn plan_collection(&self) {
+    /// Schedules the next garbage collection halfway to the limit, because Lua 5.1 cannot collect
+    /// when an allocation fails.
+    pub(crate) fn schedule_collection(&self) {
         self.collect_at.set(self.used() + (self.free() / 2).max(self.allowance() / 16));
     }
 
@@ -86,8 +89,9 @@ impl Budget {
         self.used() > self.collect_at.get()
     }
 
-    /// The script can reach a block of this size. Returns whether the stride is shorter for it.
-    pub(crate) fn notice(&self, bytes: usize) -> bool {
+    /// Records that the script can reach an allocation of this size. Returns whether that shortens
+    /// the stride.
+    pub(crate) fn record_block_size(&self, bytes: usize) -> bool {
         let larger = bytes > self.largest.get().max(STRIDE_BYTES / STRIDE_MAX);
         if larger {
             self.largest.set(bytes.saturating_add(bytes / 4));
@@ -95,34 +99,36 @@ impl Budget {
         larger
     }
 
-    /// All garbage is gone. Until then a run could revive a large string without an allocation.
-    pub(crate) fn forget_blocks(&self) {
+    /// Resets the largest allocation size. Call this only after a full collection: until then, a
+    /// run could revive a large interned string without allocating.
+    pub(crate) fn reset_largest_block(&self) {
         self.largest.set(0);
     }
 
-    /// The number of instructions between two polls.
+    /// Returns the number of instructions between two polls.
     pub(crate) fn stride(&self) -> usize {
-        SLICE / self.instruction()
+        WORK_PER_POLL / self.instruction_cost()
     }
 
-    /// The price of an instruction.
-    pub(crate) fn instruction(&self) -> usize {
-        (self.largest.get() / (STRIDE_BYTES / SLICE)).clamp(SLICE / STRIDE_MAX, SLICE / STRIDE_MIN)
+    /// Returns the estimated cost of one instruction, in work units.
+    pub(crate) fn instruction_cost(&self) -> usize {
+        (self.largest.get() / (STRIDE_BYTES / WORK_PER_POLL))
+            .clamp(WORK_PER_POLL / STRIDE_MAX, WORK_PER_POLL / STRIDE_MIN)
     }
 
-    /// Counts work. Returns whether a poll is due.
+    /// Adds `units` of work. Returns whether a poll is due.
     pub(crate) fn spend(&self, units: usize) -> bool {
         let work = self.work.get().saturating_add(units);
-        self.work.set(if work < SLICE { work } else { 0 });
-        work >= SLICE || self.ended().is_some()
+        self.work.set(if work < WORK_PER_POLL { work } else { 0 });
+        work >= WORK_PER_POLL || self.interrupted().is_some()
     }
 
-    /// Ends the run. The first reason stands.
-    pub(crate) fn end(&self, reason: Interrupted) {
-        self.ended.set(self.ended().or(Some(reason)));
+    /// Interrupts the run. Only the first reason is recorded.
+    pub(crate) fn interrupt(&self, reason: Interrupted) {
+        self.interrupted.set(self.interrupted().or(Some(reason)));
     }
 
-    pub(crate) fn ended(&self) -> Option<Interrupted> {
-        self.ended.get()
+    pub(crate) fn interrupted(&self) -> Option<Interrupted> {
+        self.interrupted.get()
     }
 }

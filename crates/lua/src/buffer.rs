@@ -1,12 +1,13 @@
-//! A buffer outside Lua that counts against the run's memory and work.
+//! A buffer outside the Lua heap that counts against the run's memory and work budget.
 
 use super::budget::Budget;
 use super::stack::{Fallible, Stack};
 
-/// The bytes that are copied between two polls.
-const PIECE_BYTES: usize = 1 << 16;
+/// The maximum number of bytes copied between two polls.
+const CHUNK_BYTES: usize = 1 << 16;
 
-/// Appends to a vector. What it appends is counted until it is dropped.
+/// A writer that appends to a vector. The appended bytes count against the budget until the writer
+/// is dropped.
 pub(super) struct Metered<'a> {
     bytes: &'a mut Vec<u8>,
     start: usize,
@@ -20,7 +21,7 @@ impl<'a> Metered<'a> {
 
     pub(crate) fn put(&mut self, lua: &Stack<'_>, bytes: &[u8]) -> Fallible {
         lua.reserve(bytes.len())?;
-        for piece in bytes.chunks(PIECE_BYTES) {
+        for piece in bytes.chunks(CHUNK_BYTES) {
             self.budget.hold(piece.len());
             self.bytes.extend_from_slice(piece);
             lua.spend(8 + piece.len())?;
@@ -28,7 +29,7 @@ impl<'a> Metered<'a> {
         Ok(())
     }
 
-    /// What has been appended.
+    /// Returns the bytes appended by this writer.
     pub(crate) fn written(&self) -> &[u8] {
         &self.bytes[self.start..]
     }
@@ -41,7 +42,7 @@ impl Drop for Metered<'_> {
 }
 
 impl Stack<'_> {
-    /// Pushes the string that `write` puts together. Returns 1, the number of values pushed.
+    /// Pushes the string that `write` builds. Returns 1, the number of values pushed.
     pub(crate) fn push_built(
         &mut self,
         write: impl FnOnce(&mut Self, &mut Metered<'_>) -> Fallible,

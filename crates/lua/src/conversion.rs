@@ -1,18 +1,18 @@
-//! The conversion of RESP replies to Lua values and back, as Redis's Lua API reference has it.
+//! Conversion between RESP replies and Lua values, following the Redis Lua API reference.
 
 use super::buffer::Metered;
 use super::stack::{Fallible, LuaType, Stack, before_nul};
 use super::{number, redis};
 
-/// A table that lies deeper in a script's result is answered with an error in its place.
+/// The maximum nesting depth of a script's result. A table nested deeper is replaced with an error.
 const DEPTH_MAX: usize = 1000;
 
-/// Takes one reply from `input` and pushes its value.
+/// Consumes one reply from `input` and pushes it as a Lua value.
 pub(super) fn push_reply(lua: &mut Stack<'_>, input: &mut &[u8]) -> Fallible {
-    let Some((mark, body)) = take_item(input) else {
-        return Err(redis::refuse(lua, "The command's reply is malformed"));
+    let Some((type_byte, body)) = take_item(input) else {
+        return Err(redis::raise_error_reply(lua, "The command's reply is malformed"));
     };
-    match (mark, body) {
+    match (type_byte, body) {
         (_, None) => lua.push_bool(false),
         (b':', Some(body)) => lua.push_number(integer(body) as f64),
         (b'$', Some(body)) => lua.push_bytes(body)?,
@@ -37,7 +37,7 @@ pub(super) fn push_reply(lua: &mut Stack<'_>, input: &mut &[u8]) -> Fallible {
             lua.set_field(-2, "verbatim_string");
         }
         (b'*' | b'>' | b'%' | b'~' | b'|', Some(body)) => {
-            push_aggregate(lua, mark, integer(body) as i32, input)?
+            push_aggregate(lua, type_byte, integer(body) as i32, input)?
         }
         _ => lua.push_nil(),
     }
@@ -52,7 +52,7 @@ pub(super) fn push_tagged(lua: &mut Stack<'_>, tag: &str, text: &[u8]) -> Fallib
     Ok(())
 }
 
-/// Pushes `{err = text}`. A text of one word has no code, and gets `ERR`.
+/// Pushes `{err = text}`. A single-word text has no error code, so it is prefixed with `ERR`.
 pub(super) fn push_error(lua: &mut Stack<'_>, text: &[u8]) -> Fallible {
     let (code, message) =
         memchr::memchr(b' ', text).map_or((&b"ERR "[..], text), |at| text.split_at(at + 1));
@@ -60,16 +60,16 @@ pub(super) fn push_error(lua: &mut Stack<'_>, text: &[u8]) -> Fallible {
     push_tagged(lua, "err", &[code, without_final_breaks(&message[start..])].concat())
 }
 
-/// A text as the line of an error reply.
+/// Sanitises `text` for an error reply: cuts it at the first NUL and makes it a single line.
 pub(super) fn error_line(text: &[u8]) -> Vec<u8> {
     one_line(without_final_breaks(before_nul(text)))
 }
 
-fn push_aggregate(lua: &mut Stack<'_>, mark: u8, count: i32, input: &mut &[u8]) -> Fallible {
-    if !lua.may_descend() {
-        return Err(redis::refuse(lua, "reached lua stack limit"));
+fn push_aggregate(lua: &mut Stack<'_>, type_byte: u8, count: i32, input: &mut &[u8]) -> Fallible {
+    if !lua.can_recurse() {
+        return Err(redis::raise_error_reply(lua, "reached lua stack limit"));
     }
-    if matches!(mark, b'*' | b'>') {
+    if matches!(type_byte, b'*' | b'>') {
         lua.push_table(count as usize);
         for index in 1..=count {
             push_reply(lua, input)?;
@@ -81,34 +81,34 @@ fn push_aggregate(lua: &mut Stack<'_>, mark: u8, count: i32, input: &mut &[u8]) 
     lua.push_table(0);
     for _ in 0..count {
         push_reply(lua, input)?;
-        match mark {
+        match type_byte {
             b'~' => lua.push_bool(true),
             _ => push_reply(lua, input)?,
         }
         lua.set(-3)?;
     }
-    lua.set_field(-2, if mark == b'~' { "set" } else { "map" });
-    if mark == b'|' {
-        // A script does not see attributes.
+    lua.set_field(-2, if type_byte == b'~' { "set" } else { "map" });
+    if type_byte == b'|' {
+        // RESP3 attributes are hidden from scripts.
         lua.pop(1);
         return push_reply(lua, input);
     }
     Ok(())
 }
 
-/// Takes a type mark with its line or its string. The nulls of RESP2 have neither.
+/// Consumes a RESP type byte and its line or bulk string. The body is `None` for a RESP2 null.
 fn take_item<'a>(input: &mut &'a [u8]) -> Option<(u8, Option<&'a [u8]>)> {
-    let mark = *input.split_off_first()?;
+    let type_byte = *input.split_off_first()?;
     let mut body = input.split_off(..input.iter().position(|byte| *byte == b'\r')?)?;
     input.split_off(..2)?;
-    if matches!(mark, b'$' | b'*') && body == b"-1" {
-        return Some((mark, None));
+    if matches!(type_byte, b'$' | b'*') && body == b"-1" {
+        return Some((type_byte, None));
     }
-    if matches!(mark, b'$' | b'=') {
+    if matches!(type_byte, b'$' | b'=') {
         body = input.split_off(..integer(body) as usize)?;
         input.split_off(..2)?;
     }
-    Some((mark, Some(body)))
+    Some((type_byte, Some(body)))
 }
 
 fn integer(text: &[u8]) -> i64 {
@@ -129,19 +129,20 @@ fn one_line(text: &[u8]) -> Vec<u8> {
     text.iter().map(|byte| if is_break(byte) { b' ' } else { *byte }).collect()
 }
 
-/// Writes a script's result as a reply. It reads tables raw, so no script runs meanwhile.
+/// An encoder of a script's result as a RESP reply. It uses raw table access, so no script code
+/// runs during encoding.
 pub(super) struct ResultWriter<'a> {
     pub out: Metered<'a>,
-    /// The client's protocol.
+    /// Whether the client uses RESP3.
     pub resp3: bool,
 }
 
 impl ResultWriter<'_> {
-    /// Writes the top value and removes it.
+    /// Pops the top value and writes it.
     pub(crate) fn value(&mut self, lua: &mut Stack<'_>, depth: usize) -> Fallible {
         let at = lua.top();
         let result = match lua.kind(at) {
-            LuaType::Table if depth < DEPTH_MAX && lua.may_descend() => {
+            LuaType::Table if depth < DEPTH_MAX && lua.can_recurse() => {
                 self.table(lua, at, depth + 1)
             }
             kind => self.scalar(lua, kind),
@@ -150,8 +151,8 @@ impl ResultWriter<'_> {
         result
     }
 
-    pub(crate) fn line(&mut self, lua: &Stack<'_>, mark: u8, text: &[u8]) -> Fallible {
-        self.out.put(lua, &[mark])?;
+    pub(crate) fn line(&mut self, lua: &Stack<'_>, type_byte: u8, text: &[u8]) -> Fallible {
+        self.out.put(lua, &[type_byte])?;
         self.out.put(lua, text)?;
         self.out.put(lua, b"\r\n")
     }
@@ -190,7 +191,8 @@ impl ResultWriter<'_> {
         Ok(())
     }
 
-    /// Writes a table that stands for a single value. False if it is no such table.
+    /// Writes a table that represents a single value, such as `{ok = ...}`. Returns false for any
+    /// other table.
     fn tagged(&mut self, lua: &mut Stack<'_>, at: i32) -> Fallible<bool> {
         if has_field(lua, at, "err", LuaType::String) {
             self.line(lua, b'-', &error_line(lua.bytes(-1).unwrap_or_default()))?;
@@ -218,7 +220,7 @@ impl ResultWriter<'_> {
         lua.step().map(|()| true)
     }
 
-    /// Writes the table on top as a map or a set.
+    /// Writes the table on top of the stack as a map or a set.
     fn entries(&mut self, lua: &mut Stack<'_>, is_map: bool, depth: usize) -> Fallible {
         let pairs = lua.flatten()?;
         match (self.resp3, is_map) {
@@ -232,22 +234,22 @@ impl ResultWriter<'_> {
         Ok(())
     }
 
-    fn count(&mut self, lua: &Stack<'_>, mark: u8, count: i64) -> Fallible {
-        self.line(lua, mark, itoa::Buffer::new().format(count).as_bytes())
+    fn count(&mut self, lua: &Stack<'_>, type_byte: u8, count: i64) -> Fallible {
+        self.line(lua, type_byte, itoa::Buffer::new().format(count).as_bytes())
     }
 
-    fn bulk(&mut self, lua: &Stack<'_>, mark: u8, bytes: &[u8]) -> Fallible {
-        self.count(lua, mark, bytes.len() as i64)?;
+    fn bulk(&mut self, lua: &Stack<'_>, type_byte: u8, bytes: &[u8]) -> Fallible {
+        self.count(lua, type_byte, bytes.len() as i64)?;
         self.out.put(lua, bytes)?;
         self.out.put(lua, b"\r\n")
     }
 
-    fn line_or_bulk(&mut self, lua: &Stack<'_>, mark: u8, text: &[u8]) -> Fallible {
-        if self.resp3 { self.line(lua, mark, text) } else { self.bulk(lua, b'$', text) }
+    fn line_or_bulk(&mut self, lua: &Stack<'_>, type_byte: u8, text: &[u8]) -> Fallible {
+        if self.resp3 { self.line(lua, type_byte, text) } else { self.bulk(lua, b'$', text) }
     }
 }
 
-/// Pushes a field if it has this type.
+/// Pushes a field and returns true if the field has type `kind`. Otherwise pushes nothing.
 fn has_field(lua: &mut Stack<'_>, table: i32, name: &str, kind: LuaType) -> bool {
     let found = lua.push_field(table, name) == kind;
     if !found {
@@ -256,7 +258,7 @@ fn has_field(lua: &mut Stack<'_>, table: i32, name: &str, kind: LuaType) -> bool
     found
 }
 
-/// The number of elements before the first nil of the table on top.
+/// Returns the number of elements before the first nil in the table on top of the stack.
 fn leading_elements(lua: &mut Stack<'_>, table: i32) -> Fallible<i32> {
     let mut count = 0;
     loop {

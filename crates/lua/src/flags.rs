@@ -1,6 +1,7 @@
-//! The flags that a script declares in its first line, or a function when it is registered.
+//! The flags that a script declares in its shebang line, or that a function declares at
+//! registration.
 
-/// A set of flags.
+/// A set of script flags.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScriptFlags(pub u8);
 
@@ -15,7 +16,7 @@ const NAMES: [(&str, ScriptFlags); 5] = [
 impl ScriptFlags {
     /// The script only reads.
     pub const NO_WRITES: ScriptFlags = ScriptFlags(1);
-    /// The script may run when the memory is full.
+    /// The script may run when the memory limit has been reached.
     pub const ALLOW_OOM: ScriptFlags = ScriptFlags(2);
     /// The script may run on a stale replica.
     pub(crate) const ALLOW_STALE: ScriptFlags = ScriptFlags(4);
@@ -26,17 +27,17 @@ impl ScriptFlags {
     /// The flags were declared: the script has a shebang, or is a function.
     pub const DECLARED: ScriptFlags = ScriptFlags(32);
 
-    /// Whether all of `flags` are set.
+    /// Returns whether all of `flags` are set.
     pub fn has(self, flags: ScriptFlags) -> bool {
         self.0 & flags.0 == flags.0
     }
 
-    /// The names of the flags, as FUNCTION LIST shows them.
+    /// Returns the flag names as shown by `FUNCTION LIST`.
     pub fn names(self) -> impl Iterator<Item = &'static str> {
         NAMES.into_iter().filter(move |(_, flag)| self.has(*flag)).map(|(name, _)| name)
     }
 
-    /// These flags and the named one, if there is such a flag.
+    /// Returns this set with the named flag added, or `None` if the name is unknown.
     pub(super) fn with(self, name: &[u8]) -> Option<ScriptFlags> {
         let (_, flag) = NAMES.iter().find(|(known, _)| known.as_bytes() == name)?;
         Some(ScriptFlags(self.0 | flag.0))

@@ -1,34 +1,38 @@
-//! The interpreter of one thread: a Lua state and a bounded cache of compiled sources.
+//! The per-thread interpreter: a Lua state and a bounded cache of compiled sources.
 //!
-//! The memory limit counts from the start of each run, so the cache takes nothing from it. A state
-//! that ran out of memory is dropped with its cache, and the next load makes a new one.
+//! The memory limit applies to growth during a run, so the cache does not count against it. A state
+//! that runs out of memory is dropped together with its cache, and the next load creates a new one.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::buffer::Metered;
 use super::conversion::{ResultWriter, error_line};
 use super::library::{self, LoadingHost};
-use super::sandbox::{self, Fixture};
+use super::sandbox::{self, RegistrySlot};
 use super::stack::{Fallible, LuaState, LuaType, Stack, before_nul};
 use super::{FunctionInfo, Host, Interrupted, Invocation, LibraryInfo, ScriptFlags, Sha, shebang};
 
-/// The bounds of the cache. The oldest source leaves first, and the newest always stays.
+/// The cache limits. The oldest source is evicted first, and the newest is never evicted.
 const CHUNKS_MAX: usize = 2048;
 const CHUNK_BYTES_MAX: usize = 32 << 20;
-/// The garbage that may stay after a run, beyond the usual pace of Lua's collector.
+/// The bytes of garbage that may remain after a run, in addition to the doubling that Lua's
+/// collector normally allows.
 const GARBAGE_BYTES_MAX: usize = 4 << 20;
-/// After so many runs with a stride this short, a collection lets the stride grow again.
+/// A stride (instructions between polls) below this value counts as short. After
+/// `SHORT_STRIDE_RUNS_MAX` such runs, a full collection resets the stride.
 const SHORT_STRIDE: usize = 128;
 const SHORT_STRIDE_RUNS_MAX: usize = 1024;
-/// The words that chain jumps. Lua's compiler takes quadratic time for a chain.
-const JUMP_WORDS: [&[u8]; 4] = [b"and", b"or", b"elseif", b"break"];
-const JUMP_WORDS_MAX: usize = 10_000;
-/// No text of this length takes long to compile, so a busy machine does not have it refused.
+/// The keywords that add to a chain of jumps. Lua's compiler takes quadratic time in the length of
+/// a chain.
+const JUMP_KEYWORDS: [&[u8]; 4] = [b"and", b"or", b"elseif", b"break"];
+const JUMP_KEYWORDS_MAX: usize = 10_000;
+/// The largest source that is exempt from the compile timeout. A source this small always compiles
+/// quickly, and must not be rejected just because the machine is busy.
 const UNTIMED_BYTES_MAX: usize = 64 << 10;
 
 const NO_MEMORY: &[u8] = b"not enough memory";
 
-/// Compiles and runs scripts and functions.
+/// An interpreter that compiles and runs scripts and functions.
 #[derive(Debug)]
 pub struct Interpreter {
     memory_max: usize,
@@ -36,7 +40,7 @@ pub struct Interpreter {
     runtime: Option<LuaRuntime>,
 }
 
-/// A state with a sandbox, and what is loaded in it.
+/// A sandboxed Lua state and its cache of compiled sources.
 #[derive(Debug)]
 struct LuaRuntime {
     state: LuaState,
@@ -44,50 +48,53 @@ struct LuaRuntime {
     oldest_first: VecDeque<Sha>,
     chunk_bytes: usize,
     loads: usize,
-    /// The memory in use after the last collection.
-    settled: usize,
+    /// The bytes in use after the last full collection.
+    used_after_collection: usize,
     short_stride_runs: usize,
-    shows_script_globals: bool,
+    script_globals_selected: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct CompiledChunk {
-    /// Its index in [`Fixture::Chunks`].
+    /// The chunk's index in [`RegistrySlot::Chunks`].
     slot: i32,
     is_library: bool,
     source_bytes: usize,
-    /// All that the compiler allocated: an upper bound of its size.
+    /// The total bytes allocated during compilation, an upper bound on the chunk's size.
     bytes: usize,
 }
 
 impl Interpreter {
-    /// An interpreter whose runs may each use `memory_max` bytes, but at most 1 GiB.
+    /// Creates an interpreter whose runs may each use `memory_max` bytes, capped at 1 GiB.
     ///
-    /// `hash_seed` must be unpredictable for clients. It determines the order of large tables.
+    /// `hash_seed` must be unpredictable to clients. It determines the iteration order of large
+    /// tables.
     pub fn new(memory_max: usize, hash_seed: u64) -> Interpreter {
         Interpreter { memory_max, hash_seed, runtime: None }
     }
 
-    /// Compiles a script, unless that `is_late`. An error is the line of a reply, without `-` and CRLF.
+    /// Compiles and caches a script. Compilation of a large source is aborted once `is_late`
+    /// returns true. An error is the text of a RESP error, without `-` and CRLF.
     pub fn load_script(
         &mut self,
         sha: Sha,
         source: &[u8],
         is_late: &dyn Fn() -> bool,
     ) -> Result<ScriptFlags, Vec<u8>> {
-        let (flags, body) = shebang::of_script(source).map_err(|why| error_line(&why))?;
+        let (flags, body) = shebang::parse_script(source).map_err(|why| error_line(&why))?;
         self.load(sha, body, false, is_late).map(|()| flags)
     }
 
-    /// Compiles a library and runs its top level, until that `is_late`. An error is as for a script.
+    /// Compiles a library and runs its top-level code to list its functions. Aborts once `is_late`
+    /// returns true. Errors have the same form as for a script.
     pub fn load_library(
         &mut self,
         sha: Sha,
         source: &[u8],
         is_late: &dyn Fn() -> bool,
     ) -> Result<LibraryInfo, Vec<u8>> {
-        let (name, body) = shebang::of_library(source).map_err(|why| error_line(&why))?;
-        // In a new state the count of work does not depend on what ran before.
+        let (name, body) = shebang::parse_library(source).map_err(|why| error_line(&why))?;
+        // Use a new state, so that the work count does not depend on earlier runs.
         let functions =
             LuaRuntime::new(self.hash_seed).list_functions(sha, body, self.memory_max, is_late)?;
         if functions.is_empty() {
@@ -96,14 +103,14 @@ impl Interpreter {
         self.load(sha, body, true, &|| false).map(|()| LibraryInfo { name, functions })
     }
 
-    /// Compiles a library whose functions were listed before.
+    /// Compiles a library that was already validated, without running its top-level code.
     pub fn reload_library(&mut self, sha: Sha, source: &[u8]) -> Result<(), Vec<u8>> {
-        let (_, body) = shebang::of_library(source).map_err(|why| error_line(&why))?;
+        let (_, body) = shebang::parse_library(source).map_err(|why| error_line(&why))?;
         self.load(sha, body, true, &|| false)
     }
 
-    /// Runs a script or a function and appends its reply, which may be an error.
-    /// An interrupted run leaves `out` as it was.
+    /// Runs a script or a function and appends its reply, which may be an error. An interrupted run
+    /// leaves `out` unchanged.
     pub fn run(
         &mut self,
         call: &Invocation<'_>,
@@ -114,14 +121,14 @@ impl Interpreter {
         let chunk = runtime.chunks.get(&call.sha);
         let chunk = chunk.filter(|chunk| chunk.is_library == call.function.is_some());
         let chunk = *chunk.ok_or(Interrupted::NotLoaded)?;
-        let shown = std::mem::replace(&mut runtime.shows_script_globals, !chunk.is_library);
+        let shown = std::mem::replace(&mut runtime.script_globals_selected, !chunk.is_library);
         let start = out.len();
         let written = runtime.state.enter(Some(host), self.memory_max, |lua| {
             if !shown && !chunk.is_library {
-                sandbox::show(lua, Fixture::ScriptGlobals)?;
+                sandbox::select_globals(lua, RegistrySlot::ScriptGlobals)?;
             }
             let result = invoke(lua, chunk, call);
-            lua.alive()?;
+            lua.check_interrupted()?;
             let mut writer =
                 ResultWriter { out: Metered::new(lua.budget(), out), resp3: call.resp3 };
             if result.is_ok() {
@@ -130,9 +137,9 @@ impl Interpreter {
                 let line = describe_failure(lua, call);
                 writer.line(lua, b'-', &line)?;
             }
-            lua.alive()
+            lua.check_interrupted()
         });
-        let ended = runtime.state.budget().ended();
+        let ended = runtime.state.budget().interrupted();
         self.clean_up();
         written.map_err(|_| {
             out.truncate(start);
@@ -140,7 +147,7 @@ impl Interpreter {
         })
     }
 
-    /// The bytes of the Lua state: the sandbox, the cache and some garbage.
+    /// Returns the bytes used by the Lua state: the sandbox, the cache and uncollected garbage.
     #[cfg(test)]
     pub(crate) fn used_memory(&self) -> usize {
         self.runtime.as_ref().map_or(0, |runtime| runtime.state.budget().used())
@@ -163,9 +170,9 @@ impl Interpreter {
         let Some(runtime) = &mut self.runtime else { return };
         let budget = runtime.state.budget();
         runtime.short_stride_runs += usize::from(budget.stride() < SHORT_STRIDE);
-        if budget.ended() == Some(Interrupted::OutOfMemory) {
+        if budget.interrupted() == Some(Interrupted::OutOfMemory) {
             self.runtime = None;
-        } else if budget.used() > 2 * runtime.settled + GARBAGE_BYTES_MAX
+        } else if budget.used() > 2 * runtime.used_after_collection + GARBAGE_BYTES_MAX
             || runtime.short_stride_runs > SHORT_STRIDE_RUNS_MAX
         {
             runtime.collect();
@@ -179,14 +186,14 @@ impl LuaRuntime {
         let built = state.enter(None, usize::MAX, sandbox::build);
         assert!(built.is_ok(), "without a host and a limit, nothing interrupts the building");
         LuaRuntime {
-            settled: state.budget().used(),
+            used_after_collection: state.budget().used(),
             state,
             chunks: BTreeMap::new(),
             oldest_first: VecDeque::new(),
             chunk_bytes: 0,
             loads: 0,
             short_stride_runs: 0,
-            shows_script_globals: true,
+            script_globals_selected: true,
         }
     }
 
@@ -207,16 +214,17 @@ impl LuaRuntime {
             (b"@user_script", b"ERR Error compiling script (new function): ")
         };
         let words = body.split(|byte| !byte.is_ascii_alphabetic());
-        if words.filter(|word| JUMP_WORDS.contains(word)).nth(JUMP_WORDS_MAX).is_some() {
+        if words.filter(|word| JUMP_KEYWORDS.contains(word)).nth(JUMP_KEYWORDS_MAX).is_some() {
             return Err([preface, b"too many conditions"].concat());
         }
         let is_late = &|| body.len() > UNTIMED_BYTES_MAX && is_late();
         let mut host = LoadingHost { polls_left: usize::MAX, is_late };
         self.state.enter(Some(&mut host), memory_max, |lua| {
             let before = lua.budget().requested();
-            lua.push_fixture(Fixture::Chunks);
-            if lua.weigh(body.len()).and_then(|()| lua.compile(body, name)).is_err() {
-                let why = match lua.budget().ended() {
+            lua.push_from_registry(RegistrySlot::Chunks);
+            if lua.charge_argument_bytes(body.len()).and_then(|()| lua.compile(body, name)).is_err()
+            {
+                let why = match lua.budget().interrupted() {
                     None => lua.bytes(-1).unwrap_or(NO_MEMORY),
                     Some(Interrupted::Stopped) => b"timeout",
                     Some(_) => NO_MEMORY,
@@ -233,14 +241,14 @@ impl LuaRuntime {
                 lua.push_nil();
                 lua.set_element(1, evicted.slot);
             }
-            // Slots are taken and freed in the same order, so the next one is free.
+            // Slots are allocated and freed in FIFO order, so the next one is free.
             let slot = (self.loads % CHUNKS_MAX) as i32 + 1;
             self.loads += 1;
             lua.set_element(1, slot);
             let chunk = CompiledChunk { slot, is_library, source_bytes: body.len(), bytes };
             self.chunks.insert(sha, chunk);
             self.oldest_first.push_back(sha);
-            lua.alive().map(|()| chunk).map_err(|_| [preface, NO_MEMORY].concat())
+            lua.check_interrupted().map(|()| chunk).map_err(|_| [preface, NO_MEMORY].concat())
         })
     }
 
@@ -258,7 +266,7 @@ impl LuaRuntime {
             |lua| {
                 push_chunk(lua, chunk);
                 library::list(lua).map_err(|_| {
-                    let why = match lua.budget().ended() {
+                    let why = match lua.budget().interrupted() {
                         None => error_text(lua),
                         Some(Interrupted::Stopped) => b"ERR FUNCTION LOAD timeout".into(),
                         Some(_) => [b"ERR ", NO_MEMORY].concat(),
@@ -269,37 +277,37 @@ impl LuaRuntime {
         )
     }
 
-    /// Frees all that earlier runs left.
+    /// Frees all garbage left by earlier runs.
     #[cold]
     fn collect(&mut self) {
         let collected = self.state.enter(None, usize::MAX, |lua| {
-            for fixture in [Fixture::Callback, Fixture::Numbered] {
+            for fixture in [RegistrySlot::Callback, RegistrySlot::Numbered] {
                 lua.push_bool(false);
-                lua.keep(fixture);
+                lua.store_in_registry(fixture);
             }
             set_keys_and_args(lua, &[], &[])?;
-            // Each cycle only halves Lua's own buffers.
+            // Repeat, because each cycle only halves Lua's internal buffers.
             loop {
                 let before = lua.budget().used();
                 lua.collect()?;
                 if lua.budget().used() + GARBAGE_BYTES_MAX / 4 > before {
-                    return lua.alive();
+                    return lua.check_interrupted();
                 }
             }
         });
         if collected.is_ok() {
-            self.state.budget().forget_blocks();
-            self.settled = self.state.budget().used();
+            self.state.budget().reset_largest_block();
+            self.used_after_collection = self.state.budget().used();
             self.short_stride_runs = 0;
         }
     }
 }
 
-/// Calls a script or a function, and leaves its result or its error on top.
+/// Calls a script or a function, and leaves its result or its error on top of the stack.
 fn invoke(lua: &mut Stack<'_>, chunk: CompiledChunk, call: &Invocation<'_>) -> Fallible {
     const HANDLER: i32 = 1;
     lua.settings().reset(call.seed);
-    lua.push_fixture(Fixture::ErrorHandler);
+    lua.push_from_registry(RegistrySlot::ErrorHandler);
     let Some(name) = call.function else {
         set_keys_and_args(lua, call.keys, call.args)?;
         push_chunk(lua, chunk);
@@ -313,16 +321,16 @@ fn invoke(lua: &mut Stack<'_>, chunk: CompiledChunk, call: &Invocation<'_>) -> F
 }
 
 fn push_chunk(lua: &Stack<'_>, chunk: CompiledChunk) {
-    // A constant can be as long as the source.
-    lua.notice(chunk.source_bytes);
-    lua.push_fixture(Fixture::Chunks);
+    // A string constant can be as long as the source.
+    lua.record_block_size(chunk.source_bytes);
+    lua.push_from_registry(RegistrySlot::Chunks);
     lua.push_element(-1, chunk.slot);
 }
 
 fn set_keys_and_args(lua: &mut Stack<'_>, keys: &[&[u8]], args: &[&[u8]]) -> Fallible {
-    lua.push_fixture(Fixture::ScriptGlobals);
-    for (name, words) in [(Fixture::KeysName, keys), (Fixture::ArgvName, args)] {
-        lua.push_fixture(name);
+    lua.push_from_registry(RegistrySlot::ScriptGlobals);
+    for (name, words) in [(RegistrySlot::KeysName, keys), (RegistrySlot::ArgvName, args)] {
+        lua.push_from_registry(name);
         push_list(lua, words)?;
         lua.set(-3)?;
     }
@@ -338,7 +346,7 @@ fn push_list(lua: &mut Stack<'_>, words: &[&[u8]]) -> Fallible {
     Ok(())
 }
 
-/// The reply to the error on top of the stack.
+/// Returns the error reply text for the error on top of the stack.
 fn describe_failure(lua: &mut Stack<'_>, call: &Invocation<'_>) -> Vec<u8> {
     let mut text = error_text(lua);
     if let Some(place) = lua.settings().failed_at.take() {

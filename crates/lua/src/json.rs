@@ -1,13 +1,13 @@
-//! The `cjson` library, as the manual of Lua CJSON 2.1 has it: its options and its encoder.
+//! The options and encoder of the `cjson` library, following the Lua CJSON 2.1 manual.
 
 use super::buffer::Metered;
 use super::stack::{Fallible, LuaType, Native, Stack, Thrown, upvalue};
 use super::{json_reader, number};
 
-/// The deepest nesting, whatever the options say.
+/// The maximum nesting depth, regardless of the configured options.
 pub(super) const DEPTH_MAX: i32 = 1000;
 
-/// The options of one instance. A switch is an index into [`SWITCH`].
+/// The options of one `cjson` instance. An on/off option is stored as an index into [`SWITCH`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct JsonOptions {
     sparse_convert: i32,
@@ -35,10 +35,10 @@ const DEFAULTS: JsonOptions = JsonOptions {
 
 const SWITCH: [&str; 3] = ["off", "on", "null"];
 
-/// The values that an option takes.
+/// The valid values of an option.
 #[derive(Clone, Copy)]
 enum OptionValues {
-    /// So many of [`SWITCH`].
+    /// One of the first `n` entries of [`SWITCH`].
     Switch(usize),
     Between(i32, i32),
 }
@@ -49,7 +49,7 @@ const DEPTH: OptionValues = OptionValues::Between(1, i32::MAX);
 
 type OptionField = (OptionValues, fn(&mut JsonOptions) -> &mut i32);
 
-/// Each has the number of its instance as its upvalue.
+/// The library's functions. Each has its instance number as its upvalue.
 const FUNCTIONS: [(&str, Native); 10] = [
     ("encode", encode),
     ("decode", |lua| json_reader::decode(lua, options(lua))),
@@ -113,14 +113,15 @@ fn store(lua: &Stack<'_>, instance: usize, options: JsonOptions) {
     all[instance] = options;
 }
 
-/// Sets the options that are given, and returns all of them.
+/// Sets the options that were passed as arguments, and returns the current values of all `fields`
+/// to the script.
 fn configure(lua: &mut Stack<'_>, fields: &[OptionField]) -> Fallible<i32> {
     let count = fields.len() as i32;
     lua.require(lua.arguments() <= count, count + 1, "found too many arguments")?;
     let mut options = options(lua);
     for (at, &(values, field)) in (1..).zip(fields) {
         if !lua.is_omitted(at) {
-            *field(&mut options) = need_option(lua, at, values)?;
+            *field(&mut options) = check_option(lua, at, values)?;
             store(lua, lua.number(upvalue(1)) as usize, options);
         }
         match (values, *field(&mut options)) {
@@ -132,16 +133,16 @@ fn configure(lua: &mut Stack<'_>, fields: &[OptionField]) -> Fallible<i32> {
     Ok(count)
 }
 
-fn need_option(lua: &mut Stack<'_>, at: i32, values: OptionValues) -> Fallible<i32> {
+fn check_option(lua: &mut Stack<'_>, at: i32, values: OptionValues) -> Fallible<i32> {
     match values {
         OptionValues::Between(low, high) => {
-            let value = lua.need_integer(at)? as i32;
+            let value = lua.check_integer(at)? as i32;
             let why = format!("expected integer between {low} and {high}");
             lua.require((low..=high).contains(&value), 1, &why).map(|()| value)
         }
         OptionValues::Switch(_) if lua.kind(at) == LuaType::Boolean => Ok(lua.is_true(at).into()),
         OptionValues::Switch(count) => {
-            let word = String::from_utf8_lossy(lua.need_bytes(at)?);
+            let word = String::from_utf8_lossy(lua.check_bytes(at)?);
             match SWITCH[..count].iter().position(|known| *known == word) {
                 Some(value) => Ok(value as i32),
                 None => Err(lua.bad_argument(at, &format!("invalid option '{word}'"))),
@@ -163,7 +164,7 @@ struct JsonWriter<'a, 'b> {
 }
 
 impl JsonWriter<'_, '_> {
-    /// Writes the top value and removes it.
+    /// Pops the top value and writes it.
     fn value(&mut self, lua: &mut Stack<'_>, depth: i32) -> Fallible {
         match lua.kind(-1) {
             LuaType::String => self.string(lua, -1),
@@ -171,14 +172,14 @@ impl JsonWriter<'_, '_> {
             LuaType::Boolean => self.out.put(lua, if lua.is_true(-1) { b"true" } else { b"false" }),
             LuaType::Nil | LuaType::Null => self.out.put(lua, b"null"),
             LuaType::Table => self.table(lua, depth + 1),
-            kind => Err(cannot(lua, kind, "type not supported")),
+            kind => Err(serialise_error(lua, kind, "type not supported")),
         }?;
         lua.pop(1);
         Ok(())
     }
 
     fn table(&mut self, lua: &mut Stack<'_>, depth: i32) -> Fallible {
-        if depth > self.options.encode_depth.min(DEPTH_MAX) || !lua.may_descend() {
+        if depth > self.options.encode_depth.min(DEPTH_MAX) || !lua.can_recurse() {
             return Err(lua.fail(format!("Cannot serialise, excessive nesting ({depth})")));
         }
         let table = lua.top();
@@ -203,7 +204,7 @@ impl JsonWriter<'_, '_> {
         self.out.put(lua, b"}")
     }
 
-    /// The highest index of an array, or 0 for a table that is written as an object.
+    /// Returns the highest index of an array, or 0 if the table must be encoded as an object.
     fn array_length(&self, lua: &mut Stack<'_>, table: i32) -> Fallible<i32> {
         let Some((count, highest)) = lua.indices(table)? else { return Ok(0) };
         let JsonOptions { sparse_ratio, sparse_safe, sparse_convert, .. } = self.options;
@@ -211,7 +212,7 @@ impl JsonWriter<'_, '_> {
             return Ok(highest);
         }
         match sparse_convert {
-            0 => Err(cannot(lua, LuaType::Table, "excessively sparse array")),
+            0 => Err(serialise_error(lua, LuaType::Table, "excessively sparse array")),
             _ => Ok(0),
         }
     }
@@ -224,7 +225,7 @@ impl JsonWriter<'_, '_> {
                 self.number(lua, -2)?;
                 self.out.put(lua, b"\"")?;
             }
-            kind => return Err(cannot(lua, kind, "table key must be a number or string")),
+            kind => return Err(serialise_error(lua, kind, "table key must be a number or string")),
         }
         self.out.put(lua, b":")
     }
@@ -233,7 +234,9 @@ impl JsonWriter<'_, '_> {
         let value = lua.number(at);
         lua.spend(100)?;
         match self.options.encode_invalid {
-            0 if !value.is_finite() => Err(cannot(lua, LuaType::Number, "must not be NaN or Inf")),
+            0 if !value.is_finite() => {
+                Err(serialise_error(lua, LuaType::Number, "must not be NaN or Inf"))
+            }
             1 if value.is_nan() => self.out.put(lua, b"nan"),
             2 if !value.is_finite() => self.out.put(lua, b"null"),
             _ => self.out.put(lua, &number::print(value, self.options.precision as usize)),
@@ -258,6 +261,6 @@ impl JsonWriter<'_, '_> {
     }
 }
 
-fn cannot(lua: &mut Stack<'_>, kind: LuaType, why: &str) -> Thrown {
+fn serialise_error(lua: &mut Stack<'_>, kind: LuaType, why: &str) -> Thrown {
     lua.fail(format!("Cannot serialise {}: {why}", kind.name()))
 }

@@ -1,10 +1,11 @@
-//! `cjson.decode`: JSON, and by default also hexadecimal numbers, infinity and NaN.
+//! The parser behind `cjson.decode`. By default it also accepts hexadecimal numbers, infinity and
+//! NaN.
 
 use super::buffer::Metered;
 use super::json::{DEPTH_MAX, JsonOptions};
 use super::stack::{Fallible, Stack, Thrown, before_nul};
 
-/// The letter after a backslash, and the byte it stands for.
+/// The escape sequences, as pairs of the character after the backslash and the decoded byte.
 pub(super) const ESCAPES: [(u8, u8); 8] = [
     (b'"', b'"'),
     (b'\\', b'\\'),
@@ -19,8 +20,8 @@ pub(super) const ESCAPES: [(u8, u8); 8] = [
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum JsonToken {
     /// One of `{}[]:,`.
-    Mark(u8),
-    /// The values of these four have been pushed.
+    Punctuation(u8),
+    /// For this variant and the next three, the value is already on the Lua stack.
     String,
     Number,
     Boolean,
@@ -33,14 +34,14 @@ struct JsonReader<'a> {
     text: &'a [u8],
     at: usize,
     token: JsonToken,
-    /// The offset of the token, or of the fault in it.
+    /// The offset of the current token, or of the error within it.
     token_at: usize,
     options: JsonOptions,
 }
 
 pub(super) fn decode(lua: &mut Stack<'_>, options: JsonOptions) -> Fallible<i32> {
     lua.require(lua.arguments() == 1, 1, "expected 1 argument")?;
-    let text = lua.need_bytes(1)?;
+    let text = lua.check_bytes(1)?;
     if matches!(text, [0, _, ..] | [_, 0, ..]) {
         return Err(lua.fail("JSON parser does not support UTF-16 or UTF-32"));
     }
@@ -48,15 +49,15 @@ pub(super) fn decode(lua: &mut Stack<'_>, options: JsonOptions) -> Fallible<i32>
         JsonReader { text: before_nul(text), at: 0, token: JsonToken::End, token_at: 0, options };
     reader.advance(lua)?;
     reader.value(lua, 0)?;
-    reader.pass(lua, JsonToken::End, "the end").map(|()| 1)
+    reader.consume(lua, JsonToken::End, "the end").map(|()| 1)
 }
 
 impl JsonReader<'_> {
-    /// Pushes the value that begins with the present token, and reads the token after it.
+    /// Pushes the value that starts at the current token, and reads the following token.
     fn value(&mut self, lua: &mut Stack<'_>, depth: i32) -> Fallible {
         match self.token {
-            JsonToken::Mark(b'{') => self.table(lua, b'}', depth + 1)?,
-            JsonToken::Mark(b'[') => self.table(lua, b']', depth + 1)?,
+            JsonToken::Punctuation(b'{') => self.table(lua, b'}', depth + 1)?,
+            JsonToken::Punctuation(b'[') => self.table(lua, b']', depth + 1)?,
             JsonToken::String | JsonToken::Number | JsonToken::Boolean | JsonToken::Null => {}
             _ => return Err(self.unexpected(lua, "value")),
         }
@@ -64,23 +65,23 @@ impl JsonReader<'_> {
     }
 
     fn table(&mut self, lua: &mut Stack<'_>, close: u8, depth: i32) -> Fallible {
-        if depth > self.options.decode_depth.min(DEPTH_MAX) || !lua.may_descend() {
+        if depth > self.options.decode_depth.min(DEPTH_MAX) || !lua.can_recurse() {
             return Err(self.too_deep(lua, depth));
         }
         lua.push_table(0);
         self.advance(lua)?;
-        if self.token == JsonToken::Mark(close) {
+        if self.token == JsonToken::Punctuation(close) {
             return Ok(());
         }
         let is_object = close == b'}';
         for index in 1.. {
             if is_object {
-                self.pass(lua, JsonToken::String, "object key string")?;
-                self.pass(lua, JsonToken::Mark(b':'), "colon")?;
+                self.consume(lua, JsonToken::String, "object key string")?;
+                self.consume(lua, JsonToken::Punctuation(b':'), "colon")?;
             }
             self.value(lua, depth)?;
-            let is_last = self.token == JsonToken::Mark(close);
-            if !is_last && self.token != JsonToken::Mark(b',') {
+            let is_last = self.token == JsonToken::Punctuation(close);
+            if !is_last && self.token != JsonToken::Punctuation(b',') {
                 let wanted = if is_object { "comma or object end" } else { "comma or array end" };
                 return Err(self.unexpected(lua, wanted));
             }
@@ -97,7 +98,7 @@ impl JsonReader<'_> {
         Ok(())
     }
 
-    fn pass(&mut self, lua: &mut Stack<'_>, token: JsonToken, wanted: &str) -> Fallible {
+    fn consume(&mut self, lua: &mut Stack<'_>, token: JsonToken, wanted: &str) -> Fallible {
         if self.token == token { self.advance(lua) } else { Err(self.unexpected(lua, wanted)) }
     }
 
@@ -110,7 +111,9 @@ impl JsonReader<'_> {
         self.token_at = self.at;
         let (token, length) = match &self.text[self.at..] {
             [] => (JsonToken::End, 0),
-            [mark @ (b'{' | b'}' | b'[' | b']' | b':' | b','), ..] => (JsonToken::Mark(*mark), 1),
+            [mark @ (b'{' | b'}' | b'[' | b']' | b':' | b','), ..] => {
+                (JsonToken::Punctuation(*mark), 1)
+            }
             [b'"', ..] => (self.string(lua)?, 0),
             rest if rest.starts_with(b"true") || rest.starts_with(b"false") => {
                 lua.push_bool(rest[0] == b't');
@@ -188,7 +191,7 @@ impl JsonReader<'_> {
         if let Some(value) = str::from_utf8(numeral).ok().and_then(|text| text.parse().ok()) {
             lua.push_number(value);
         } else {
-            // Lua reads the hexadecimal numbers that Rust does not.
+            // Fall back to Lua for hexadecimal numbers, which Rust does not parse.
             lua.push_bytes(numeral)?;
             lua.push_number(lua.number(-1));
             lua.replace(-2);
@@ -203,12 +206,12 @@ impl JsonReader<'_> {
 
     fn unexpected(&self, lua: &mut Stack<'_>, wanted: &str) -> Thrown {
         let found = match self.token {
-            JsonToken::Mark(b'{') => "T_OBJ_BEGIN",
-            JsonToken::Mark(b'}') => "T_OBJ_END",
-            JsonToken::Mark(b'[') => "T_ARR_BEGIN",
-            JsonToken::Mark(b']') => "T_ARR_END",
-            JsonToken::Mark(b':') => "T_COLON",
-            JsonToken::Mark(_) => "T_COMMA",
+            JsonToken::Punctuation(b'{') => "T_OBJ_BEGIN",
+            JsonToken::Punctuation(b'}') => "T_OBJ_END",
+            JsonToken::Punctuation(b'[') => "T_ARR_BEGIN",
+            JsonToken::Punctuation(b']') => "T_ARR_END",
+            JsonToken::Punctuation(b':') => "T_COLON",
+            JsonToken::Punctuation(_) => "T_COMMA",
             JsonToken::String => "T_STRING",
             JsonToken::Number => "T_NUMBER",
             JsonToken::Boolean => "T_BOOLEAN",
@@ -220,7 +223,7 @@ impl JsonReader<'_> {
     }
 }
 
-/// The length of the digits, fraction and exponent at the start of `text`.
+/// Returns the length of the digits, fraction and exponent at the start of `text`.
 fn numeral_length(text: &[u8], radix: u32, exponent: u8) -> Option<usize> {
     let digits = |from: usize, radix| {
         text[from..].iter().take_while(|byte| char::from(**byte).is_digit(radix)).count()
@@ -240,7 +243,7 @@ fn numeral_length(text: &[u8], radix: u32, exponent: u8) -> Option<usize> {
     Some(end)
 }
 
-/// The character of one `\u` escape, or of two that are a surrogate pair.
+/// Decodes one `\u` escape, or two that form a surrogate pair.
 fn unicode_escape(text: &[u8]) -> Option<char> {
     let units = text.chunks_exact(6).map_while(|escape| {
         let append =

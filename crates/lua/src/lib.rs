@@ -1,16 +1,52 @@
-//! Lua 5.1 with the sandbox and the libraries of Redis 7.0.
+//! A Lua 5.1 interpreter with the sandbox and libraries of Redis 7.0.
 //!
-//! An [`Interpreter`] compiles scripts and libraries and runs them. It knows no keys and no nodes:
-//! a run reaches the world through a [`Host`], in RESP. The room makes three promises.
+//! Scripts come from clients and run inside the server process, so a script must not be able to
+//! hang or crash a node. This crate runs them safely. It has no knowledge of keys or nodes: an
+//! [`Interpreter`] compiles and runs the source, and passes each command to a [`Host`], which
+//! replies in RESP.
 //!
-//! * **A run can always be ended.** The host is polled after each small amount of work, and memory
-//!   is counted. A script cannot catch a [`Stop`] or the lack of memory.
-//! * **A run leaves nothing behind.** Shared tables are read-only, and settings end with the run.
-//!   So a run that is repeated with the same replies and the same seed does the same again.
-//! * **No script brings the process down.** There is no bytecode, and every recursion is bounded.
+//! ```text
+//! caller --Invocation--> Interpreter --call, poll--> Host
+//!        <--RESP reply--             <--RESP reply or Stop--
+//! ```
 //!
-//! All unsafe code is in `stack.rs`. The libraries are safe code on top of it. `build.rs` patches
-//! and compiles the C interpreter.
+//! A *run* is one execution of a script or a function. A *library* is a source loaded by
+//! `FUNCTION LOAD`, whose top-level code registers functions.
+//!
+//! # Guarantees
+//!
+//! * **A run can always be interrupted.** The interpreter polls the host at short intervals and
+//!   tracks memory use. A script cannot catch a [`Stop`] or an out-of-memory condition.
+//! * **Runs are isolated and repeatable.** Shared tables are read-only, and settings are reset for
+//!   each run. A run repeated with the same replies and the same seed behaves identically.
+//! * **A script cannot crash the process.** Bytecode is rejected, and all recursion is bounded.
+//!
+//! # Example
+//!
+//! To run `return redis.call('GET', KEYS[1])`:
+//!
+//! 1. [`Interpreter::load_script`] compiles the source and caches it under its [`Sha`].
+//! 2. [`Interpreter::run`] sets `KEYS` and `ARGV` from an [`Invocation`] and starts the script.
+//! 3. `redis.call` invokes [`Host::call`], and converts the host's reply to a Lua value.
+//! 4. The script's return value is converted to RESP and appended to the caller's buffer.
+//!
+//! If the host returns [`Stop`] in step 3, the run fails with [`Interrupted::Stopped`] and appends
+//! nothing.
+//!
+//! # Modules
+//!
+//! | Modules | Purpose |
+//! | --- | --- |
+//! | `interpreter`, `library` | Compile, cache and run scripts and libraries. |
+//! | `shebang`, `flags`, `sha` | Script metadata. |
+//! | `stack`, `arguments` | Wrap Lua's C API. All unsafe code is in `stack`. |
+//! | `budget`, `buffer` | Account for memory and work. |
+//! | `sandbox`, `settings` | Read-only globals and per-run state. |
+//! | `redis`, `conversion`, `number` | The `redis` library and value conversion. |
+//! | `base`, `strings`, `pattern`, `tables`, `random` | Interruptible versions of Lua's standard libraries. |
+//! | `json`, `json_reader`, `msgpack`, `structs`, `bit` | The extra libraries that Redis ships. |
+//!
+//! `build.rs` patches and compiles the C interpreter.
 
 mod arguments;
 mod base;
@@ -43,67 +79,68 @@ pub use flags::ScriptFlags;
 pub use interpreter::Interpreter;
 pub use sha::Sha;
 
-/// The host ends the run. It remembers the reason itself.
+/// A signal from the host to abort the run. The host records the reason itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stop;
 
-/// The world as a running script sees it.
+/// The interface through which a running script reaches the server.
 pub trait Host {
-    /// Carries out a command and appends exactly one RESP reply, which may be an error.
-    /// `words` is not empty.
+    /// Executes a command and appends exactly one RESP reply, which may be an error. `words` is not
+    /// empty.
     fn call(&mut self, words: &[&[u8]], resp3: bool, reply: &mut Vec<u8>) -> Result<(), Stop>;
 
-    /// Whether the client may run a command. `None` if there is no such command.
+    /// Returns whether the client may run a command, or `None` if the command does not exist.
     fn permits(&mut self, words: &[&[u8]]) -> Option<bool>;
 
-    /// Takes a line of `redis.log`. Levels go from 0 (debug) to 3 (warning).
+    /// Logs a line from `redis.log`. Levels range from 0 (debug) to 3 (warning).
     fn log(&mut self, level: u8, line: &[u8]);
 
-    /// Whether the run may go on. Called after about every 50 to 100 microseconds of work.
+    /// Returns [`Stop`] if the run must abort. Called after about every 50 to 100 microseconds of
+    /// work.
     fn poll(&mut self) -> Result<(), Stop>;
 }
 
-/// What to run, and with what.
+/// A script or function to run, with its inputs.
 #[derive(Clone, Copy, Debug)]
 pub struct Invocation<'a> {
     /// The digest of the script's or the library's source.
     pub sha: Sha,
-    /// The function of the library, in any case. `None` for a script.
+    /// The name of the library function, case-insensitive. `None` for a script.
     pub function: Option<&'a [u8]>,
     /// The declared keys.
     pub keys: &'a [&'a [u8]],
-    /// The other arguments.
+    /// The arguments that follow the keys.
     pub args: &'a [&'a [u8]],
-    /// Whether the client speaks RESP3.
+    /// Whether the client uses RESP3.
     pub resp3: bool,
     /// The seed of `math.random`.
     pub seed: u64,
 }
 
-/// A function as its library registered it.
+/// The metadata of a function registered by a library.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FunctionInfo {
-    /// The name that FCALL takes.
+    /// The name used in `FCALL`.
     pub name: Vec<u8>,
-    /// The text that FUNCTION LIST shows.
+    /// The description shown by `FUNCTION LIST`.
     pub description: Option<Vec<u8>>,
-    /// Its flags, always with [`ScriptFlags::DECLARED`].
+    /// The function's flags, which always include [`ScriptFlags::DECLARED`].
     pub flags: ScriptFlags,
 }
 
-/// A library that was loaded.
+/// The metadata of a loaded library.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LibraryInfo {
-    /// The name in its first line.
+    /// The name from the library's shebang line.
     pub name: Vec<u8>,
-    /// Its functions, in the order of their registration.
+    /// The library's functions, in registration order.
     pub functions: Vec<FunctionInfo>,
 }
 
-/// Why a run has no reply.
+/// The reason that a run produced no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Interrupted {
-    /// The host answered with [`Stop`].
+    /// The host returned [`Stop`].
     Stopped,
     /// The run reached the memory limit.
     OutOfMemory,

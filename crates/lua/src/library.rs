@@ -1,33 +1,34 @@
-//! The top level of a library, and `redis.register_function`.
+//! Runs a library's top-level code, and implements `redis.register_function`.
 //!
-//! A function can change the local variables of its library. Redis keeps such changes, but here
-//! they would differ between threads and between the repetitions of a run. So the top level runs
-//! again before each call, and each call sees the variables as FUNCTION LOAD left them.
+//! A function can modify its library's local variables. Redis preserves such changes, but here they
+//! would differ between threads and between retries of a run. The top-level code therefore runs
+//! again before each call, so every call sees the variables as `FUNCTION LOAD` left them.
 
 use std::collections::BTreeSet;
 
 use smallvec::SmallVec;
 
-use super::redis::{self, refuse};
-use super::sandbox::{self, Fixture};
+use super::redis::{self, raise_error_reply};
+use super::sandbox::{self, RegistrySlot};
 use super::stack::{Fallible, LuaType, Stack};
 use super::{FunctionInfo, Host, ScriptFlags, Stop};
 
 pub(super) const BAD_NAME: &str = "Library names can only contain letters, numbers, or \
     underscores(_) and must be at least one character long";
 
-/// The polls that a top level may take: some 50 ms, and less if it makes large values.
+/// The maximum number of polls while a library's top-level code is loaded: about 50 ms, or less if
+/// the code creates large values.
 pub(super) const LOAD_POLLS_MAX: usize = 2000;
 
-/// What `redis.register_function` does.
+/// The mode of `redis.register_function`.
 #[derive(Debug, Default)]
 pub(super) enum Registration {
-    /// It fails, because no top level runs.
+    /// Registration fails, because no top-level code is running.
     #[default]
     Closed,
-    /// It lists each function. The set has their names in lower case.
+    /// Every function is recorded. The set holds the lower-case names, to detect duplicates.
     Listing(Vec<FunctionInfo>, BTreeSet<Vec<u8>>),
-    /// It keeps the function of this name as [`Fixture::Callback`].
+    /// The function with this name is stored in [`RegistrySlot::Callback`].
     Seeking(SmallVec<[u8; 32]>),
 }
 
@@ -37,8 +38,9 @@ impl Registration {
     }
 }
 
-/// The host of a load. It counts polls, so a load ends alike on fast and slow machines. A few
-/// instructions take far longer than they count for, so the caller's clock has a say too.
+/// The host used during a load. It limits the number of polls, so a load has the same outcome on
+/// fast and slow machines. A few instructions take far longer than their estimated cost, so it also
+/// checks the caller's deadline.
 pub(super) struct LoadingHost<'a> {
     pub polls_left: usize,
     pub is_late: &'a dyn Fn() -> bool,
@@ -70,7 +72,7 @@ pub(super) fn is_name(name: &[u8]) -> bool {
     !name.is_empty() && name.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_')
 }
 
-/// Runs the top level on top of the stack and lists its functions.
+/// Runs the library chunk on top of the stack and returns the functions that it registers.
 pub(super) fn list(lua: &mut Stack<'_>) -> Fallible<Vec<FunctionInfo>> {
     match run_top_level(lua, Registration::Listing(Vec::new(), BTreeSet::new()))? {
         Registration::Listing(functions, _) => Ok(functions),
@@ -78,20 +80,20 @@ pub(super) fn list(lua: &mut Stack<'_>) -> Fallible<Vec<FunctionInfo>> {
     }
 }
 
-/// Replaces the top level on top of the stack with one of its functions.
+/// Runs the library chunk on top of the stack and replaces it with the function called `name`.
 pub(super) fn push_function(lua: &mut Stack<'_>, name: &[u8]) -> Fallible {
     lua.push_bool(false);
-    lua.keep(Fixture::Callback);
+    lua.store_in_registry(RegistrySlot::Callback);
     run_top_level(lua, Registration::Seeking(SmallVec::from_slice(name)))?;
-    lua.push_fixture(Fixture::Callback);
+    lua.push_from_registry(RegistrySlot::Callback);
     if !lua.is_true(-1) {
-        return Err(refuse(lua, "Function not found"));
+        return Err(raise_error_reply(lua, "Function not found"));
     }
-    sandbox::show(lua, Fixture::FunctionGlobals)
+    sandbox::select_globals(lua, RegistrySlot::FunctionGlobals)
 }
 
 fn run_top_level(lua: &mut Stack<'_>, registration: Registration) -> Fallible<Registration> {
-    sandbox::show(lua, Fixture::LibraryGlobals)?;
+    sandbox::select_globals(lua, RegistrySlot::LibraryGlobals)?;
     lua.settings().registration.replace(registration);
     let result = lua.call(0, 0);
     let registration = lua.settings().registration.take();
@@ -99,17 +101,17 @@ fn run_top_level(lua: &mut Stack<'_>, registration: Registration) -> Fallible<Re
 }
 
 fn register_function(lua: &mut Stack<'_>) -> Fallible<i32> {
-    // No script runs inside this function, so the borrow is the only one.
+    // No script code runs inside this function, so there is no other borrow.
     let mut registration = lua.settings().registration.borrow_mut();
     match &mut *registration {
         Registration::Closed => {
             let why = "redis.register_function can only be called on FUNCTION LOAD command";
-            return Err(refuse(lua, why));
+            return Err(raise_error_reply(lua, why));
         }
         Registration::Seeking(sought) => {
             push_declaration(lua)?;
             if lua.bytes(-3).is_some_and(|name| name.eq_ignore_ascii_case(sought)) {
-                lua.keep(Fixture::Callback);
+                lua.store_in_registry(RegistrySlot::Callback);
             }
         }
         Registration::Listing(functions, names) => {
@@ -117,10 +119,10 @@ fn register_function(lua: &mut Stack<'_>) -> Fallible<i32> {
             let name = lua.bytes(-3).unwrap_or_default().to_vec();
             let description = lua.bytes(-2).map(<[u8]>::to_vec);
             if !is_name(&name) {
-                return Err(refuse(lua, BAD_NAME));
+                return Err(raise_error_reply(lua, BAD_NAME));
             }
             if !names.insert(name.to_ascii_lowercase()) {
-                return Err(refuse(lua, "Function already exists in the library"));
+                return Err(raise_error_reply(lua, "Function already exists in the library"));
             }
             let bytes = 256 + 2 * name.len() + description.as_ref().map_or(0, Vec::len);
             lua.reserve(bytes)?;
@@ -132,7 +134,8 @@ fn register_function(lua: &mut Stack<'_>) -> Fallible<i32> {
     Ok(0)
 }
 
-/// Pushes the name, the description or nil, and the function.
+/// Validates the arguments of `redis.register_function`, and pushes the name, the description or
+/// nil, and the callback. Returns the flags.
 fn push_declaration(lua: &mut Stack<'_>) -> Fallible<ScriptFlags> {
     let why = match lua.arguments() {
         1 if lua.kind(1) == LuaType::Table => return push_named_declaration(lua),
@@ -154,26 +157,30 @@ fn push_declaration(lua: &mut Stack<'_>) -> Fallible<ScriptFlags> {
         }
         _ => "wrong number of arguments to redis.register_function",
     };
-    Err(refuse(lua, why))
+    Err(raise_error_reply(lua, why))
 }
 
 fn push_named_declaration(lua: &mut Stack<'_>) -> Fallible<ScriptFlags> {
-    /// The arguments, in the order of their slots above the table.
+    /// The named arguments, in the order of their stack slots above the table.
     const NAMES: [&str; 4] = ["flags", "function_name", "description", "callback"];
     let mut flags = ScriptFlags::DECLARED;
     NAMES.iter().for_each(|_| lua.push_nil());
     lua.push_nil();
     while lua.advance(1)? {
-        // A numeric key turns into a string here. It is unknown, so the walk ends with it.
+        // This converts a numeric key to a string. That is safe: the key is unknown, so the
+        // traversal stops here.
         let Some(key) = lua.bytes(-2) else {
-            return Err(refuse(
+            return Err(raise_error_reply(
                 lua,
                 "named argument key given to redis.register_function is not a string",
             ));
         };
         let known = (2..).zip(NAMES).find(|(_, name)| key.eq_ignore_ascii_case(name.as_bytes()));
         let Some((slot, name)) = known else {
-            return Err(refuse(lua, "unknown argument given to redis.register_function"));
+            return Err(raise_error_reply(
+                lua,
+                "unknown argument given to redis.register_function",
+            ));
         };
         let (fits, wanted) = match name {
             "flags" => {
@@ -186,13 +193,13 @@ fn push_named_declaration(lua: &mut Stack<'_>) -> Fallible<ScriptFlags> {
         if !fits {
             let why =
                 format!("{name} argument given to redis.register_function must be a {wanted}");
-            return Err(refuse(lua, &why));
+            return Err(raise_error_reply(lua, &why));
         }
         lua.replace(slot);
     }
     for (slot, name) in [(-3, "function name"), (-1, "callback")] {
         if !lua.is_true(slot) {
-            return Err(refuse(
+            return Err(raise_error_reply(
                 lua,
                 &format!("redis.register_function must get a {name} argument"),
             ));
@@ -205,7 +212,7 @@ fn read_flags(lua: &mut Stack<'_>) -> Fallible<ScriptFlags> {
     if lua.kind(-1) != LuaType::Table {
         let why = "flags argument to redis.register_function must be a table representing \
             function flags";
-        return Err(refuse(lua, why));
+        return Err(raise_error_reply(lua, why));
     }
     let mut flags = ScriptFlags::DECLARED;
     for index in 1.. {
@@ -214,7 +221,7 @@ fn read_flags(lua: &mut Stack<'_>) -> Fallible<ScriptFlags> {
             break;
         }
         let more = lua.bytes(-1).and_then(|name| flags.with(&name.to_ascii_lowercase()));
-        flags = more.ok_or_else(|| refuse(lua, "unknown flag given"))?;
+        flags = more.ok_or_else(|| raise_error_reply(lua, "unknown flag given"))?;
         lua.pop(1);
         lua.spend(64)?;
     }

@@ -4,7 +4,8 @@ use super::buffer::Metered;
 use super::number;
 use super::stack::{Fallible, LuaType, Stack};
 
-/// A table that lies deeper is packed as nil. This also ends cycles.
+/// The maximum nesting depth when packing. A table nested deeper is packed as nil, which also
+/// terminates cycles.
 const PACK_DEPTH_MAX: usize = 16;
 const UNPACK_DEPTH_MAX: usize = 1000;
 
@@ -22,7 +23,7 @@ pub(super) fn install(lua: &mut Stack<'_>) {
 fn pack(lua: &mut Stack<'_>) -> Fallible<i32> {
     lua.require(lua.arguments() > 0, 0, "MessagePack pack needs input.")?;
     lua.require(
-        lua.has_room(lua.arguments() as usize),
+        lua.check_stack(lua.arguments() as usize),
         0,
         "Too many arguments for MessagePack pack.",
     )?;
@@ -34,20 +35,20 @@ fn pack(lua: &mut Stack<'_>) -> Fallible<i32> {
     })
 }
 
-/// Writes the top value and removes it.
+/// Pops the top value and writes it.
 fn write_value(lua: &mut Stack<'_>, out: &mut Metered<'_>, depth: usize) -> Fallible {
     match lua.kind(-1) {
         LuaType::Boolean => out.put(lua, &[0xc2 + u8::from(lua.is_true(-1))])?,
         LuaType::Number => write_number(lua, out, lua.number(-1))?,
         LuaType::String => {
             let bytes = lua.bytes(-1).unwrap_or_default();
-            let (mark, width) = match bytes.len() {
+            let (marker, width) = match bytes.len() {
                 length @ 0..32 => (0xa0 + length as u8, 0),
                 32..0x100 => (0xd9, 1),
                 0x100..0x1_0000 => (0xda, 2),
                 _ => (0xdb, 4),
             };
-            write_head(lua, out, mark, bytes.len() as u64, width)?;
+            write_head(lua, out, marker, bytes.len() as u64, width)?;
             out.put(lua, bytes)?;
         }
         LuaType::Table if depth < PACK_DEPTH_MAX => write_table(lua, out, depth + 1)?,
@@ -58,7 +59,7 @@ fn write_value(lua: &mut Stack<'_>, out: &mut Metered<'_>, depth: usize) -> Fall
 }
 
 fn write_table(lua: &mut Stack<'_>, out: &mut Metered<'_>, depth: usize) -> Fallible {
-    if !lua.may_descend() {
+    if !lua.can_recurse() {
         return Err(lua.fail("stack overflow"));
     }
     let table = lua.top();
@@ -67,12 +68,12 @@ fn write_table(lua: &mut Stack<'_>, out: &mut Metered<'_>, depth: usize) -> Fall
         Some((count, highest)) if count == highest => (count, 1, 0x90, 0xdc),
         _ => (lua.flatten()?, 2, 0x80, 0xde),
     };
-    let (mark, width) = match count {
+    let (marker, width) = match count {
         0..16 => (short + count as u8, 0),
         16..0x1_0000 => (long, 2),
         _ => (long + 1, 4),
     };
-    write_head(lua, out, mark, count as u64, width)?;
+    write_head(lua, out, marker, count as u64, width)?;
     (1..=count * values_each).try_for_each(|index| {
         lua.push_element(table, index);
         write_value(lua, out, depth)
@@ -87,7 +88,7 @@ fn write_number(lua: &Stack<'_>, out: &mut Metered<'_>, value: f64) -> Fallible 
         }
         return write_head(lua, out, 0xcb, value.to_bits(), 8);
     }
-    let (mark, width) = match whole {
+    let (marker, width) = match whole {
         -32..0x80 => (whole as u8, 0),
         0x80..0x100 => (0xcc, 1),
         0x100..0x1_0000 => (0xcd, 2),
@@ -98,17 +99,17 @@ fn write_number(lua: &Stack<'_>, out: &mut Metered<'_>, value: f64) -> Fallible 
         -0x8000_0000..-0x8000 => (0xd2, 4),
         _ => (0xd3, 8),
     };
-    write_head(lua, out, mark, whole as u64, width)
+    write_head(lua, out, marker, whole as u64, width)
 }
 
 fn write_head(
     lua: &Stack<'_>,
     out: &mut Metered<'_>,
-    mark: u8,
+    marker: u8,
     bits: u64,
     width: usize,
 ) -> Fallible {
-    out.put(lua, &[mark])?;
+    out.put(lua, &[marker])?;
     out.put(lua, &bits.to_be_bytes()[8 - width..])
 }
 
@@ -118,16 +119,17 @@ fn unpack_one(lua: &mut Stack<'_>) -> Fallible<i32> {
 }
 
 fn unpack_limit(lua: &mut Stack<'_>) -> Fallible<i32> {
-    let (limit, offset) = (lua.need_integer(2)?, lua.integer_or(3, 0)?);
+    let (limit, offset) = (lua.check_integer(2)?, lua.integer_or(3, 0)?);
     unpack(lua, limit as i32, offset as i32)
 }
 
-/// With a limit or an offset, the next offset comes before the values. It is -1 at the end.
+/// Decodes values. If a limit or an offset is given, the first result is the next offset, or -1 at
+/// the end of the input.
 fn unpack(lua: &mut Stack<'_>, limit: i32, offset: i32) -> Fallible<i32> {
-    let bytes = lua.need_bytes(1)?;
+    let bytes = lua.check_bytes(1)?;
     let length = bytes.len();
     if limit < 0 || offset < 0 {
-        // Redis shows the length where it speaks of the limit.
+        // Redis prints the input length in place of the limit, and this message matches it.
         return Err(lua.fail(format!(
             "Invalid request to unpack with offset of {offset} and limit of {length}."
         )));
@@ -148,18 +150,18 @@ fn unpack(lua: &mut Stack<'_>, limit: i32, offset: i32) -> Fallible<i32> {
 }
 
 fn read_value(lua: &mut Stack<'_>, input: &mut &[u8], depth: usize) -> Fallible {
-    if depth > UNPACK_DEPTH_MAX || !lua.may_descend() {
+    if depth > UNPACK_DEPTH_MAX || !lua.can_recurse() {
         return Err(lua.fail(
             "stack overflow (too many return values at once; use unpack_one or unpack_limit \
              instead.)",
         ));
     }
     lua.spend(40)?;
-    let (mark, bits) = read_head(lua, input)?;
-    let is_map = match mark {
+    let (marker, bits) = read_head(lua, input)?;
+    let is_map = match marker {
         0x80..=0x8f | 0xde | 0xdf => true,
         0x90..=0x9f | 0xdc | 0xdd => false,
-        _ => return read_scalar(lua, input, mark, bits),
+        _ => return read_scalar(lua, input, marker, bits),
     };
     lua.push_table(0);
     for index in 1..=bits {
@@ -174,26 +176,26 @@ fn read_value(lua: &mut Stack<'_>, input: &mut &[u8], depth: usize) -> Fallible 
     Ok(())
 }
 
-/// The mark of a value, and its number or length.
+/// Reads a value's format byte, and its numeric payload or length.
 fn read_head(lua: &mut Stack<'_>, input: &mut &[u8]) -> Fallible<(u8, u64)> {
-    let mark = take(lua, input, 1)?[0];
-    let width = match mark {
-        0x80..=0x9f => return Ok((mark, u64::from(mark & 15))),
-        0xa0..=0xbf => return Ok((mark, u64::from(mark & 31))),
+    let marker = take(lua, input, 1)?[0];
+    let width = match marker {
+        0x80..=0x9f => return Ok((marker, u64::from(marker & 15))),
+        0xa0..=0xbf => return Ok((marker, u64::from(marker & 31))),
         0xcc | 0xd0 | 0xd9 => 1,
         0xcd | 0xd1 | 0xda | 0xdc | 0xde => 2,
         0xca | 0xce | 0xd2 | 0xdb | 0xdd | 0xdf => 4,
         0xcb | 0xcf | 0xd3 => 8,
         _ => 0,
     };
-    Ok((mark, take(lua, input, width)?.iter().fold(0, |bits, byte| bits << 8 | u64::from(*byte))))
+    Ok((marker, take(lua, input, width)?.iter().fold(0, |bits, byte| bits << 8 | u64::from(*byte))))
 }
 
-fn read_scalar(lua: &mut Stack<'_>, input: &mut &[u8], mark: u8, bits: u64) -> Fallible {
-    match mark {
-        0..=0x7f | 0xe0.. => lua.push_number((mark as i8).into()),
+fn read_scalar(lua: &mut Stack<'_>, input: &mut &[u8], marker: u8, bits: u64) -> Fallible {
+    match marker {
+        0..=0x7f | 0xe0.. => lua.push_number((marker as i8).into()),
         0xc0 => lua.push_nil(),
-        0xc2 | 0xc3 => lua.push_bool(mark == 0xc3),
+        0xc2 | 0xc3 => lua.push_bool(marker == 0xc3),
         0xca => lua.push_number(f32::from_bits(bits as u32).into()),
         0xcb => lua.push_number(f64::from_bits(bits)),
         // Redis reads an unsigned 64-bit integer as a signed one.

@@ -1,16 +1,16 @@
-//! Numbers as C prints and truncates them.
+//! Number formatting and truncation that match C.
 
 use smallvec::SmallVec;
 
-/// The text of a number.
+/// A formatted number.
 pub(super) type Numeral = SmallVec<[u8; 24]>;
 
-/// C's cast on x86-64: a number out of range becomes the smallest integer.
+/// Truncates like a C cast on x86-64: an out-of-range number becomes `i64::MIN`.
 pub(super) fn truncate(number: f64) -> i64 {
     if number < i64::MAX as f64 { number as i64 } else { i64::MIN }
 }
 
-/// C's `%.*g`, for a precision from 1 to 17.
+/// Formats like C's `%.*g`, for a precision from 1 to 17.
 pub(super) fn print(number: f64, precision: usize) -> Numeral {
     let mut text = Numeral::new();
     if number.is_sign_negative() {

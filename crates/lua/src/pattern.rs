@@ -1,8 +1,9 @@
-//! Lua's patterns (section 5.4.1 of its manual), matched without recursion and with polls.
+//! An interruptible, non-recursive matcher for Lua patterns (section 5.4.1 of the Lua manual).
 //!
-//! A pattern is a row of items without alternatives. The matcher walks along it and notes a
-//! [`Retry`] at each item that could take more or fewer bytes. When an item fails, it returns to
-//! the latest note. As in Lua, a malformed item is an error only when the match reaches it.
+//! A pattern is a sequence of items without alternation. The matcher records a backtrack point, a
+//! [`Retry`], at each item that could match more or fewer bytes. When an item fails, the matcher
+//! resumes from the latest backtrack point. As in Lua, a malformed item is an error only if the
+//! match reaches it.
 
 use std::ops::Range;
 
@@ -13,7 +14,7 @@ use super::stack::{Fallible, Stack, before_nul};
 const CAPTURES_MAX: usize = 32;
 const RETRIES_MAX: usize = 2048;
 
-/// Matches one pattern against one text.
+/// A matcher for one pattern and one text.
 pub(super) struct LuaMatcher<'a> {
     text: &'a [u8],
     pattern: &'a [u8],
@@ -29,16 +30,16 @@ pub(super) enum Captured<'a> {
     Position(usize),
 }
 
-/// How far a match has come.
+/// The progress of a match: its offsets in the text and in the pattern.
 #[derive(Clone, Copy, Default)]
 struct MatchPoint {
     text: usize,
     pattern: usize,
-    /// A bit for each capture that is not closed.
+    /// A bitmask of the captures that are still open.
     open: u32,
 }
 
-/// The point after a repeated item, and how the item can change.
+/// A backtrack point: the position after a repeated item, and how the item can match differently.
 struct Retry {
     point: MatchPoint,
     captures: usize,
@@ -46,9 +47,9 @@ struct Retry {
 }
 
 enum Repetition {
-    /// It gives bytes back, down to this place in the text.
+    /// The item can match fewer bytes, down to this offset in the text.
     Greedy(usize),
-    /// It takes more bytes of the class at this place in the pattern.
+    /// The item can match more bytes of the class at this offset in the pattern.
     Lazy(usize),
 }
 
@@ -58,7 +59,8 @@ impl<'a> LuaMatcher<'a> {
         LuaMatcher { text, pattern: before_nul(pattern), captures, retries, point }
     }
 
-    /// The first match that begins at `from`, or later unless it is anchored.
+    /// Returns the first match that starts at or after `from`. An anchored match must start exactly
+    /// at `from`.
     pub(crate) fn search(
         &mut self,
         lua: &mut Stack<'_>,
@@ -85,7 +87,8 @@ impl<'a> LuaMatcher<'a> {
         self.captures.len()
     }
 
-    /// A capture of the last match. Without captures, the first is the whole match.
+    /// Returns a capture of the last match. If the pattern has no captures, capture 0 is the whole
+    /// match.
     pub(crate) fn capture(
         &self,
         lua: &mut Stack<'_>,
@@ -105,7 +108,7 @@ impl<'a> LuaMatcher<'a> {
         self.point.open >> capture & 1 == 1
     }
 
-    /// Matches the next item and moves past it.
+    /// Matches the next pattern item and advances past it. Returns whether it matched.
     fn item(&mut self, lua: &mut Stack<'_>) -> Fallible<bool> {
         let here = self.point.text;
         let (text, pattern) = (&self.text[here..], &self.pattern[self.point.pattern..]);
@@ -155,7 +158,7 @@ impl<'a> LuaMatcher<'a> {
         Ok(taken.is_some())
     }
 
-    /// Matches a class, alone or with one of `*+?-`.
+    /// Matches a character class with an optional quantifier (`*`, `+`, `?` or `-`).
     fn class_item(&mut self, lua: &mut Stack<'_>) -> Fallible<bool> {
         let before = self.point;
         let class = leading_class(lua, &self.pattern[before.pattern..])?;
@@ -187,7 +190,7 @@ impl<'a> LuaMatcher<'a> {
         Ok(true)
     }
 
-    /// Returns to the latest item that can change. False if there is none.
+    /// Backtracks to the latest item that can match differently. Returns false if there is none.
     fn retry(&mut self, lua: &Stack<'_>) -> Fallible<bool> {
         while let Some(Retry { point, captures, repeat }) = self.retries.last_mut() {
             let next = match *repeat {
@@ -213,7 +216,7 @@ impl<'a> LuaMatcher<'a> {
     }
 }
 
-/// The length of the balanced run at the start of `text`.
+/// Returns the length of the balanced `open`...`close` sequence at the start of `text`, for `%b`.
 fn balanced(lua: &Stack<'_>, text: &[u8], open: u8, close: u8) -> Fallible<Option<usize>> {
     if text.first() != Some(&open) {
         return Ok(None);
@@ -232,7 +235,7 @@ fn balanced(lua: &Stack<'_>, text: &[u8], open: u8, close: u8) -> Fallible<Optio
     Ok(None)
 }
 
-/// The class at the start of a pattern that is not empty: `x`, `%x` or `[set]`.
+/// Returns the character class at the start of a non-empty pattern: `x`, `%x` or `[set]`.
 fn leading_class<'a>(lua: &mut Stack<'_>, pattern: &'a [u8]) -> Fallible<&'a [u8]> {
     let mut at = match pattern {
         [b'%'] => return Err(lua.fail("malformed pattern (ends with '%')")),

@@ -1,14 +1,14 @@
-//! `math.random`: POSIX's `lrand48`, as in Redis, but seeded anew for each run.
+//! `math.random`, implemented with POSIX's `lrand48` as in Redis, but reseeded for each run.
 
-use super::base::weighed;
+use super::base::charge_and_delegate;
 use super::stack::{Fallible, Stack};
 
 pub(super) fn install(lua: &mut Stack<'_>) {
     lua.define(&[
         ("random", random),
         ("randomseed", randomseed),
-        ("min", weighed),
-        ("max", weighed),
+        ("min", charge_and_delegate),
+        ("max", charge_and_delegate),
     ]);
 }
 
@@ -21,8 +21,8 @@ fn random(lua: &mut Stack<'_>) -> Fallible<i32> {
             lua.push_number(fraction);
             return Ok(1);
         }
-        1 => (1, lua.need_integer(1)? as i32),
-        2 => (lua.need_integer(1)? as i32, lua.need_integer(2)? as i32),
+        1 => (1, lua.check_integer(1)? as i32),
+        2 => (lua.check_integer(1)? as i32, lua.check_integer(2)? as i32),
         _ => return Err(lua.fail("wrong number of arguments")),
     };
     lua.require(low <= high, lua.arguments(), "interval is empty")?;
@@ -32,7 +32,7 @@ fn random(lua: &mut Stack<'_>) -> Fallible<i32> {
 }
 
 fn randomseed(lua: &mut Stack<'_>) -> Fallible<i32> {
-    let seed = lua.need_integer(1)? as u32;
+    let seed = lua.check_integer(1)? as u32;
     lua.settings().random.set(u64::from(seed) << 16 | 0x330e);
     Ok(0)
 }

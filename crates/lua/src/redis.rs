@@ -1,4 +1,4 @@
-//! The `redis` library: a script's way to its host.
+//! The `redis` library, through which a script calls its host.
 
 use smallvec::SmallVec;
 
@@ -6,18 +6,18 @@ use super::buffer::Metered;
 use super::stack::{Fallible, LuaType, Stack, Thrown, before_nul};
 use super::{Interrupted, Sha, conversion, number};
 
-/// A larger buffer for the host's replies is not kept for the next call.
-const KEPT_REPLY_BYTES_MAX: usize = 1 << 16;
-/// The work that we count for a question to the host.
+/// The maximum capacity of a reply buffer that is reused for the next call.
+const REUSED_REPLY_BYTES_MAX: usize = 1 << 16;
+/// The work units charged for one call to the host.
 const HOST_WORK: usize = 500;
 
-type CallWords<'a> = SmallVec<[&'a [u8]; 16]>;
+type CallArguments<'a> = SmallVec<[&'a [u8]; 16]>;
 
 pub(super) fn install(lua: &mut Stack<'_>, for_scripts: bool) {
     install_common(lua);
     lua.define(&[
         ("call", |lua| call(lua).map(|()| 1)),
-        ("pcall", |lua| call(lua).or_else(|_| lua.alive()).map(|()| 1)),
+        ("pcall", |lua| call(lua).or_else(|_| lua.check_interrupted()).map(|()| 1)),
         ("error_reply", error_reply),
         ("status_reply", status_reply),
         ("sha1hex", sha1hex),
@@ -29,14 +29,14 @@ pub(super) fn install(lua: &mut Stack<'_>, for_scripts: bool) {
     define_numbers(lua, &[("REPL_SLAVE", 2), ("REPL_REPLICA", 2)]);
     if for_scripts {
         lua.define(&[
-            ("replicate_commands", |lua| answer(lua, true)),
-            ("breakpoint", |lua| answer(lua, false)),
+            ("replicate_commands", |lua| return_bool(lua, true)),
+            ("breakpoint", |lua| return_bool(lua, false)),
             ("debug", |_| Ok(0)),
         ]);
     }
 }
 
-/// The part that the top level of a library has too.
+/// Installs the members that are also available to a library's top-level code.
 pub(super) fn install_common(lua: &mut Stack<'_>) {
     lua.define(&[("log", log)]);
     define_numbers(lua, &[("LOG_DEBUG", 0), ("LOG_VERBOSE", 1)]);
@@ -47,18 +47,19 @@ pub(super) fn install_common(lua: &mut Stack<'_>) {
 
 /// Raises `{err = "ERR message"}`.
 #[cold]
-pub(super) fn refuse(lua: &mut Stack<'_>, message: &str) -> Thrown {
+pub(super) fn raise_error_reply(lua: &mut Stack<'_>, message: &str) -> Thrown {
     lua.truncate(0);
     lua.push_table(0);
     lua.define_text("err", &format!("ERR {message}"));
     Thrown
 }
 
-/// The handler of errors that a script does not catch. It notes where the script was.
+/// Handles an uncaught error by recording the script's source location.
 pub(super) fn locate_error(lua: &mut Stack<'_>) -> Fallible<i32> {
-    if lua.alive().is_ok() {
+    if lua.check_interrupted().is_ok() {
         let failed = lua.activation(1).filter(|one| !one.is_native).or_else(|| lua.activation(2));
-        // Our `table.sort` compares in a function of its own, one level further from the script.
+        // The sandbox's `table.sort` compares in a helper function, so the script is one frame
+        // further up.
         let failed = match failed {
             Some(one) if one.is_native && one.name.as_deref() == Some(b"sort") => lua.activation(3),
             failed => failed,
@@ -76,63 +77,69 @@ fn define_numbers(lua: &mut Stack<'_>, numbers: &[(&str, i32)]) {
     }
 }
 
-fn answer(lua: &Stack<'_>, value: bool) -> Fallible<i32> {
+fn return_bool(lua: &Stack<'_>, value: bool) -> Fallible<i32> {
     lua.push_bool(value);
     Ok(1)
 }
 
-fn gather_words<'a>(lua: &mut Stack<'a>, words: &mut CallWords<'a>) -> Fallible {
+fn collect_arguments<'a>(lua: &mut Stack<'a>, words: &mut CallArguments<'a>) -> Fallible {
     if lua.arguments() == 0 {
-        return Err(refuse(lua, "Please specify at least one argument for this redis lib call"));
+        return Err(raise_error_reply(
+            lua,
+            "Please specify at least one argument for this redis lib call",
+        ));
     }
     let mut bytes = 0_usize;
     for at in 1..=lua.arguments() {
         if lua.kind(at) == LuaType::Number {
-            // Lua's own fourteen digits would lose some.
+            // Use 17 digits, because Lua's default of 14 would lose precision.
             lua.push_bytes(&number::print(lua.number(at), 17))?;
             lua.replace(at);
         }
         let Some(word) = lua.pinned(at) else {
-            return Err(refuse(lua, "Lua redis lib command arguments must be strings or integers"));
+            return Err(raise_error_reply(
+                lua,
+                "Lua redis lib command arguments must be strings or integers",
+            ));
         };
         bytes = bytes.saturating_add(word.len());
         words.push(word);
     }
-    lua.weigh(bytes)?;
+    lua.charge_argument_bytes(bytes)?;
     lua.spend(HOST_WORK + 32 * words.len())
 }
 
-/// Pushes a command's reply, and raises it if it is an error.
+/// Executes a command and pushes its reply. Raises the reply if it is an error.
 fn call(lua: &mut Stack<'_>) -> Fallible {
-    let mut words = CallWords::new();
-    gather_words(lua, &mut words)?;
+    let mut words = CallArguments::new();
+    collect_arguments(lua, &mut words)?;
     let settings = lua.settings();
     let mut reply = settings.reply.take();
     reply.clear();
     let pushed = match lua.host(|host| host.call(&words, settings.resp3.get(), &mut reply))? {
         Ok(()) => conversion::push_reply(lua, &mut &reply[..]),
-        Err(_) => Err(lua.end(Interrupted::Stopped)),
+        Err(_) => Err(lua.interrupt(Interrupted::Stopped)),
     };
     let result = if reply.starts_with(b"-") { Err(Thrown) } else { pushed };
-    if reply.capacity() <= KEPT_REPLY_BYTES_MAX {
+    if reply.capacity() <= REUSED_REPLY_BYTES_MAX {
         settings.reply.replace(reply);
     }
     result
 }
 
 fn acl_check_cmd(lua: &mut Stack<'_>) -> Fallible<i32> {
-    let mut words = CallWords::new();
-    gather_words(lua, &mut words)?;
+    let mut words = CallArguments::new();
+    collect_arguments(lua, &mut words)?;
     match lua.host(|host| host.permits(&words))? {
-        Some(permitted) => answer(lua, permitted),
-        None => Err(refuse(lua, "Invalid command passed to redis.acl_check_cmd()")),
+        Some(permitted) => return_bool(lua, permitted),
+        None => Err(raise_error_reply(lua, "Invalid command passed to redis.acl_check_cmd()")),
     }
 }
 
-/// The only argument, if it is a string. Otherwise an error table is pushed.
+/// Returns the sole argument if it is a string. Otherwise pushes an error table and returns `None`.
 fn only_string<'a>(lua: &mut Stack<'a>) -> Option<&'a [u8]> {
     if lua.arguments() != 1 || lua.kind(1) != LuaType::String {
-        refuse(lua, "wrong number or type of arguments");
+        raise_error_reply(lua, "wrong number or type of arguments");
         return None;
     }
     lua.pinned(1)
@@ -154,7 +161,7 @@ fn status_reply(lua: &mut Stack<'_>) -> Fallible<i32> {
 
 fn sha1hex(lua: &mut Stack<'_>) -> Fallible<i32> {
     if lua.arguments() != 1 {
-        return Err(refuse(lua, "wrong number of arguments"));
+        return Err(raise_error_reply(lua, "wrong number of arguments"));
     }
     let mut digest = sha1_smol::Sha1::new();
     for piece in lua.pinned(1).unwrap_or_default().chunks(1 << 14) {
@@ -166,36 +173,36 @@ fn sha1hex(lua: &mut Stack<'_>) -> Fallible<i32> {
 
 fn setresp(lua: &mut Stack<'_>) -> Fallible<i32> {
     if lua.arguments() != 1 {
-        return Err(refuse(lua, "redis.setresp() requires one argument."));
+        return Err(raise_error_reply(lua, "redis.setresp() requires one argument."));
     }
     match lua.number(1) as i32 {
         version @ (2 | 3) => lua.settings().resp3.set(version == 3),
-        _ => return Err(refuse(lua, "RESP version must be 2 or 3.")),
+        _ => return Err(raise_error_reply(lua, "RESP version must be 2 or 3.")),
     }
     Ok(0)
 }
 
-/// Only checks its argument: every effect is replicated.
+/// Validates its argument and otherwise does nothing, because every write is replicated.
 fn set_repl(lua: &mut Stack<'_>) -> Fallible<i32> {
     if lua.arguments() != 1 {
-        return Err(refuse(lua, "redis.set_repl() requires two arguments."));
+        return Err(raise_error_reply(lua, "redis.set_repl() requires two arguments."));
     }
     if !(0..=3).contains(&number::truncate(lua.number(1))) {
         let why = "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.";
-        return Err(refuse(lua, why));
+        return Err(raise_error_reply(lua, why));
     }
     Ok(0)
 }
 
 fn log(lua: &mut Stack<'_>) -> Fallible<i32> {
     if lua.arguments() < 2 {
-        return Err(refuse(lua, "redis.log() requires two arguments or more."));
+        return Err(raise_error_reply(lua, "redis.log() requires two arguments or more."));
     }
     if !lua.is_numeric(1) {
-        return Err(refuse(lua, "First argument must be a number (log level)."));
+        return Err(raise_error_reply(lua, "First argument must be a number (log level)."));
     }
     let level @ 0..=3 = number::truncate(lua.number(1)) else {
-        return Err(refuse(lua, "Invalid debug level."));
+        return Err(raise_error_reply(lua, "Invalid debug level."));
     };
     let mut bytes = Vec::new();
     let mut line = Metered::new(lua.budget(), &mut bytes);
@@ -205,7 +212,7 @@ fn log(lua: &mut Stack<'_>) -> Fallible<i32> {
             line.put(lua, word)?;
         }
     }
-    // The top level of a library runs before each call, and would log each time.
+    // Skip logging from a library's top-level code, which runs again before every call.
     if lua.settings().registration.borrow().is_closed() {
         lua.host(|host| host.log(level as u8, line.written()))?;
     }

@@ -1,21 +1,21 @@
-//! The globals that a script sees, all of them read-only.
+//! The read-only globals that are visible to a script.
 //!
-//! Redis patches read-only tables into Lua. We use Lua as it is, and seal a table instead: the
-//! script gets an empty proxy whose metatable reads from the table and refuses to write. The
-//! registry maps each proxy to its table. Raw readers such as `next` look through the proxy, and
-//! raw writers such as `rawset` refuse it. No script ever holds the table itself.
+//! Redis patches Lua to support read-only tables. This module *seals* a table instead: the script
+//! gets an empty proxy whose metatable forwards reads to the table and rejects writes. The registry
+//! maps each proxy to its table. Raw readers such as `next` resolve the proxy, and raw writers such
+//! as `rawset` reject it. A script never holds a reference to the underlying table.
 
 use super::stack::{Fallible, GLOBALS, LuaType, Native, REGISTRY, Stack, before_nul};
 use super::{base, bit, json, library, msgpack, random, redis, strings, structs, tables};
 
 const READ_ONLY: &str = "Attempt to modify a readonly table";
 
-/// The globals of Lua's base library that stay.
-const KEPT: &str = "_VERSION assert collectgarbage error gcinfo getmetatable ipairs load \
+/// The globals from Lua's base library that scripts may use.
+const ALLOWED_GLOBALS: &str = "_VERSION assert collectgarbage error gcinfo getmetatable ipairs load \
     loadstring next pairs pcall rawequal rawget rawset select setmetatable tonumber tostring type \
     unpack xpcall";
 
-/// Fills the table on top of the stack.
+/// A function that adds a library's members to the table on top of the stack.
 type Installer = fn(&mut Stack<'_>);
 
 const LIBRARIES: [(&str, Installer); 8] = [
@@ -29,21 +29,21 @@ const LIBRARIES: [(&str, Installer); 8] = [
     ("bit", bit::install),
 ];
 
-/// The values that we keep in the registry.
+/// The registry slots that hold the sandbox's own values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fixture {
+pub(super) enum RegistrySlot {
     ScriptGlobals = 1,
     FunctionGlobals,
-    /// The globals of a library's top level.
+    /// The globals visible to a library's top-level code.
     LibraryGlobals,
     ErrorHandler,
     KeysName,
     ArgvName,
-    /// The compiled sources.
+    /// The table of compiled scripts and libraries.
     Chunks,
-    /// The function that this run will call.
+    /// The library function that the current run will call.
     Callback,
-    /// The objects that `tostring` has numbered in this run.
+    /// The serial numbers that `tostring` has assigned to objects in the current run.
     Numbered,
 }
 
@@ -65,26 +65,26 @@ pub(super) fn build(lua: &mut Stack<'_>) -> Fallible {
     }
     lua.push_name("");
     lua.push_field(STOCK, "string");
-    disguise_metatable(lua)?;
+    hide_metatable(lua)?;
     lua.pop(1);
 
     lua.push_table(0);
     seal(lua)?;
     lua.push_native(missing_global, 0);
-    disguise_metatable(lua)?;
-    for globals in [Fixture::ScriptGlobals, Fixture::FunctionGlobals] {
+    hide_metatable(lua)?;
+    for globals in [RegistrySlot::ScriptGlobals, RegistrySlot::FunctionGlobals] {
         push_strict_table(lua);
-        for name in KEPT.split(' ').chain(LIBRARIES.map(|(name, _)| name)) {
+        for name in ALLOWED_GLOBALS.split(' ').chain(LIBRARIES.map(|(name, _)| name)) {
             lua.push_field(STOCK, name);
             lua.set_field(-2, name);
         }
         lua.push_copy(PROXY);
         lua.set_field(-2, "_G");
         lua.push_table(0);
-        redis::install(lua, globals == Fixture::ScriptGlobals);
+        redis::install(lua, globals == RegistrySlot::ScriptGlobals);
         seal(lua)?;
         lua.set_field(-2, "redis");
-        lua.keep(globals);
+        lua.store_in_registry(globals);
     }
     lua.replace(GLOBALS);
 
@@ -93,41 +93,42 @@ pub(super) fn build(lua: &mut Stack<'_>) -> Fallible {
     library::install(lua);
     seal(lua)?;
     lua.set_field(-2, "redis");
-    lua.keep(Fixture::LibraryGlobals);
+    lua.store_in_registry(RegistrySlot::LibraryGlobals);
 
     lua.push_native(redis::locate_error, 0);
-    lua.keep(Fixture::ErrorHandler);
+    lua.store_in_registry(RegistrySlot::ErrorHandler);
     lua.push_name("KEYS");
-    lua.keep(Fixture::KeysName);
+    lua.store_in_registry(RegistrySlot::KeysName);
     lua.push_name("ARGV");
-    lua.keep(Fixture::ArgvName);
+    lua.store_in_registry(RegistrySlot::ArgvName);
     lua.push_table(0);
-    lua.keep(Fixture::Chunks);
-    show(lua, Fixture::ScriptGlobals)
+    lua.store_in_registry(RegistrySlot::Chunks);
+    select_globals(lua, RegistrySlot::ScriptGlobals)
 }
 
-/// Puts one of the three tables of globals behind `_G`.
-pub(super) fn show(lua: &mut Stack<'_>, globals: Fixture) -> Fallible {
+/// Makes `_G` a proxy for one of the three globals tables.
+pub(super) fn select_globals(lua: &mut Stack<'_>, globals: RegistrySlot) -> Fallible {
     lua.push_metatable(GLOBALS);
-    lua.push_fixture(globals);
+    lua.push_from_registry(globals);
     lua.set_field(-2, "__index");
     lua.pop(1);
     lua.push_copy(GLOBALS);
-    lua.push_fixture(globals);
+    lua.push_from_registry(globals);
     lua.set(REGISTRY)
 }
 
 impl Stack<'_> {
-    pub(crate) fn push_fixture(&self, fixture: Fixture) {
-        self.push_element(REGISTRY, fixture as i32);
+    pub(crate) fn push_from_registry(&self, slot: RegistrySlot) {
+        self.push_element(REGISTRY, slot as i32);
     }
 
-    /// Moves the top value to the registry.
-    pub(crate) fn keep(&mut self, fixture: Fixture) {
-        self.set_element(REGISTRY, fixture as i32);
+    /// Pops the top value and stores it in a registry slot.
+    pub(crate) fn store_in_registry(&mut self, slot: RegistrySlot) {
+        self.set_element(REGISTRY, slot as i32);
     }
 
-    /// Adds functions to the table on top. Each has the function it replaces as its upvalue.
+    /// Adds functions to the table on top of the stack. Each gets the function that it replaces as
+    /// its upvalue.
     pub(crate) fn define(&mut self, functions: &[(&str, Native)]) {
         for &(name, native) in functions {
             self.push_field(-1, name);
@@ -136,13 +137,13 @@ impl Stack<'_> {
         }
     }
 
-    /// Adds a string to the table on top.
+    /// Adds a string field to the table on top of the stack.
     pub(crate) fn define_text(&mut self, name: &str, text: &str) {
         self.push_name(text);
         self.set_field(-2, name);
     }
 
-    /// Whether a value is a proxy. `at` counts from the bottom.
+    /// Returns whether a value is a read-only proxy. `at` must be an absolute index.
     pub(crate) fn is_sealed(&mut self, at: i32) -> bool {
         if self.kind(at) != LuaType::Table || !self.push_metatable(at) {
             return false;
@@ -153,7 +154,8 @@ impl Stack<'_> {
         sealed
     }
 
-    /// Replaces a proxy with its table. The caller must not hand the table to the script.
+    /// Replaces a proxy with its underlying table. The caller must not expose that table to the
+    /// script.
     pub(crate) fn unseal(&mut self, at: i32) {
         if self.is_sealed(at) {
             self.push_copy(at);
@@ -162,12 +164,12 @@ impl Stack<'_> {
         }
     }
 
-    pub(crate) fn need_writable(&mut self, at: i32) -> Fallible {
+    pub(crate) fn check_writable(&mut self, at: i32) -> Fallible {
         if self.is_sealed(at) { Err(self.raise(READ_ONLY.as_bytes())) } else { Ok(()) }
     }
 }
 
-/// Replaces the table on top with a proxy.
+/// Replaces the table on top of the stack with a read-only proxy.
 fn seal(lua: &mut Stack<'_>) -> Fallible {
     let table = lua.top();
     lua.push_table(0);
@@ -183,8 +185,9 @@ fn seal(lua: &mut Stack<'_>) -> Fallible {
     Ok(())
 }
 
-/// Takes the top value. `getmetatable` of the value below gives a sealed `{__index = it}`.
-fn disguise_metatable(lua: &mut Stack<'_>) -> Fallible {
+/// Pops a value `v`, and hides the metatable of the value below it. `getmetatable` then returns a
+/// sealed `{__index = v}` instead.
+fn hide_metatable(lua: &mut Stack<'_>) -> Fallible {
     lua.push_metatable(-2);
     lua.push_table(0);
     lua.push_copy(-3);
@@ -195,7 +198,7 @@ fn disguise_metatable(lua: &mut Stack<'_>) -> Fallible {
     Ok(())
 }
 
-/// Pushes a table in which a missing name is an error.
+/// Pushes a table that raises an error when a missing key is read.
 fn push_strict_table(lua: &mut Stack<'_>) {
     lua.push_table(0);
     lua.push_table(0);

@@ -1,4 +1,4 @@
-//! What the libraries remember outside Lua. Each run begins with the defaults.
+//! Per-run state that the built-in libraries store outside Lua. Each run starts with the defaults.
 
 use std::cell::{Cell, RefCell};
 
@@ -8,26 +8,27 @@ use super::library::Registration;
 /// The settings of one run.
 #[derive(Debug, Default)]
 pub(super) struct RunSettings {
-    /// Set by `redis.setresp(3)`.
+    /// Whether the script has called `redis.setresp(3)`.
     pub resp3: Cell<bool>,
     /// The state of `math.random`.
     pub random: Cell<u64>,
-    /// The options of `cjson`, then those of each `cjson.new()`. Missing ones are the default.
+    /// The options of `cjson`, followed by those of each `cjson.new()` instance. Missing entries
+    /// use the defaults.
     pub json: RefCell<Vec<JsonOptions>>,
-    /// How many objects `tostring` has numbered.
+    /// The number of objects to which `tostring` has assigned a serial number.
     pub numbered: Cell<usize>,
-    /// The source and line of an error that the script did not catch.
+    /// The source name and line of an uncaught error.
     pub failed_at: RefCell<Option<Vec<u8>>>,
-    /// What `redis.register_function` does.
+    /// The current mode of `redis.register_function`.
     pub registration: RefCell<Registration>,
-    /// The buffer for the host's replies. Only its capacity outlives a call.
+    /// The buffer for the host's replies. Only its capacity is reused between calls.
     pub reply: RefCell<Vec<u8>>,
 }
 
 impl RunSettings {
     pub(crate) fn reset(&self, seed: u64) {
         self.resp3.set(false);
-        // Close seeds must not give close first numbers.
+        // Mix the seed, so that similar seeds do not produce similar first numbers.
         self.random.set((seed ^ seed >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16);
         self.json.take();
         self.numbered.set(0);

@@ -1,12 +1,12 @@
-//! The SHA-1 digest by which a source is known.
+//! The SHA-1 digest that identifies a script or library.
 
-/// The SHA-1 digest of a source.
+/// The SHA-1 digest of a script's or library's source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Sha(pub [u8; 20]);
 
 const DIGITS: &[u8; 16] = b"0123456789abcdef";
 
-/// The value of each byte as a hexadecimal digit, or 255.
+/// The value of each byte as a hexadecimal digit, or 255 if the byte is not a digit.
 const VALUES: [u8; 256] = {
     let mut values = [u8::MAX; 256];
     let mut value = 0;
@@ -19,12 +19,12 @@ const VALUES: [u8; 256] = {
 };
 
 impl Sha {
-    /// The digest of a source.
+    /// Computes the digest of `source`.
     pub fn of(source: &[u8]) -> Sha {
         Sha(sha1_smol::Sha1::from(source).digest().bytes())
     }
 
-    /// Reads forty hexadecimal digits of any case.
+    /// Parses 40 hexadecimal digits, ignoring case.
     pub fn parse(hex: &[u8]) -> Option<Sha> {
         let hex: &[u8; 40] = hex.try_into().ok()?;
         let mut seen = 0;
@@ -37,7 +37,7 @@ impl Sha {
         (seen < 16).then_some(Sha(bytes))
     }
 
-    /// Forty hexadecimal digits in lower case.
+    /// Returns the digest as 40 lower-case hexadecimal digits.
     pub fn hex(&self) -> [u8; 40] {
         std::array::from_fn(|at| {
             let byte = self.0[at / 2];

@@ -1,16 +1,16 @@
-//! The first line of a script (`#!lua flags=no-writes`) or a library (`#!lua name=queue`).
+//! Parses the first line of a script (`#!lua flags=no-writes`) or a library (`#!lua name=queue`).
 //!
-//! The body keeps the line break, so line numbers count from the shebang.
+//! The returned body includes the line break, so line numbers in errors match the original source.
 
 use super::ScriptFlags;
 use super::library::{BAD_NAME, is_name};
 use super::stack::before_nul;
 
-/// The longest shebang.
+/// The maximum length of a shebang line.
 const LINE_BYTES_MAX: usize = 1 << 16;
 
-/// The flags and the body of a script.
-pub(super) fn of_script(source: &[u8]) -> Result<(ScriptFlags, &[u8]), Vec<u8>> {
+/// Splits a script into its flags and its body.
+pub(super) fn parse_script(source: &[u8]) -> Result<(ScriptFlags, &[u8]), Vec<u8>> {
     if !source.starts_with(b"#!") {
         return Ok((ScriptFlags::default(), source));
     }
@@ -33,8 +33,8 @@ pub(super) fn of_script(source: &[u8]) -> Result<(ScriptFlags, &[u8]), Vec<u8>> 
     Ok((flags, body))
 }
 
-/// The name and the body of a library.
-pub(super) fn of_library(source: &[u8]) -> Result<(Vec<u8>, &[u8]), Vec<u8>> {
+/// Splits a library into its name and its body.
+pub(super) fn parse_library(source: &[u8]) -> Result<(Vec<u8>, &[u8]), Vec<u8>> {
     const INVALID: &[u8] = b"ERR Invalid library metadata";
     if !source.starts_with(b"#!") {
         return Err(b"ERR Missing library metadata".into());
@@ -69,7 +69,8 @@ fn first_line(source: &[u8]) -> Option<(&[u8], &[u8])> {
     memchr::memchr(b'\n', head).map(|end| source.split_at(end))
 }
 
-/// Splits at spaces. A word may end with a quoted part.
+/// Splits a line at whitespace. A token may end with a quoted part. Returns `None` if the quoting
+/// is malformed.
 fn words(mut line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut words = Vec::new();
     while !line.is_empty() {

@@ -1,21 +1,23 @@
-//! The Lua state and its stack: the only place that meets Lua's C interface.
+//! The Lua state and its stack. This is the only module that uses Lua's C API.
 //!
-//! Lua raises an error with `longjmp`, which must not pass a Rust frame that has a destructor.
-//! Four rules see to that.
+//! Lua raises errors with `longjmp`, which must not cross a Rust frame that has a destructor. Four
+//! rules ensure this:
 //!
 //! 1. Rust calls into Lua only in protected mode: [`Stack::call`] and [`Stack::compile`].
-//! 2. Every other operation is raw, so it runs no metamethod. A script cannot make a userdata, so
-//!    the collector runs no finaliser.
-//! 3. No allocation fails while Rust runs. One that passes the limit is granted and ends the run.
-//! 4. A [`Native`] returns its error. The `extern` functions at the end of this file raise it
-//!    afterwards, and they own nothing.
+//! 2. Every other operation is raw, so it runs no metamethod. A script cannot create userdata, so
+//!    the collector runs no finalisers.
+//! 3. No allocation fails while Rust code runs. An allocation that exceeds the limit succeeds, and
+//!    marks the run as interrupted.
+//! 4. A [`Native`] returns its error. The `extern` functions at the end of this file then raise it,
+//!    and they own nothing that needs dropping.
 //!
-//! A borrowed string stays on the stack. Removing a value takes `&mut self`, and the strings among
-//! a function's arguments and upvalues are never removed, except by [`Stack::call_arguments`].
+//! A borrowed string stays on the stack, because removing a value requires `&mut self`. Strings
+//! among a function's arguments and upvalues are *pinned*: they are never removed, except by
+//! [`Stack::call_arguments`].
 //!
-//! The callers in this room keep the discipline of Lua's manual, which Lua asserts in debug builds:
-//! an index names a value of the right type, and a function that pushes more than twenty values
-//! asks [`Stack::has_room`] first.
+//! Callers in this crate must follow the rules of the Lua manual, which Lua asserts in debug
+//! builds. An index must refer to a value of the right type, and a function that pushes more than
+//! 20 values must call [`Stack::check_stack`] first.
 
 use std::alloc::{self, Layout};
 use std::cell::Cell;
@@ -33,33 +35,35 @@ use super::budget::Budget;
 use super::settings::RunSettings;
 use super::{Host, Interrupted};
 
-/// The index of the registry, a table that no script can reach.
+/// The pseudo-index of the registry, a table that scripts cannot access.
 pub(super) const REGISTRY: i32 = ffi::LUA_REGISTRYINDEX;
-/// The index of the table of globals.
+/// The pseudo-index of the globals table.
 pub(super) const GLOBALS: i32 = ffi::LUA_GLOBALSINDEX;
-/// Asks a call for all its results.
+/// The result count that requests all results of a call.
 pub(super) const ALL: i32 = ffi::LUA_MULTRET;
 
-/// Smaller blocks are never refused: Lua makes some error messages outside protected mode.
-const REFUSED_BYTES_MIN: usize = 4096;
-/// The part of the thread's stack that our recursions may use.
+/// The smallest allocation that may fail. Smaller ones always succeed, because Lua allocates some
+/// error messages outside protected mode.
+const FAILABLE_BYTES_MIN: usize = 4096;
+/// The maximum number of bytes of the thread's stack that recursive Rust code may use.
 const THREAD_STACK_BYTES_MAX: usize = 1 << 20;
-/// The parser reads this much source between two polls.
-const SOURCE_PIECE_BYTES: usize = 256;
+/// The number of source bytes that the parser reads between two polls.
+const SOURCE_CHUNK_BYTES: usize = 256;
 
-/// An error is on top of the stack, or the run has ended.
+/// A failure marker: either an error value is on top of the stack, or the run was interrupted.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Thrown;
 
 pub(super) type Fallible<T = ()> = Result<T, Thrown>;
 
-/// A library function. It returns the number of its results.
+/// A Lua library function implemented in Rust. It returns the number of results that it pushed.
 pub(super) type Native = fn(&mut Stack<'_>) -> Fallible<i32>;
 
-/// The result of a [`Native`] that hands its arguments to the C function in its first upvalue.
+/// The value that a [`Native`] returns to forward its arguments to the C function in its first
+/// upvalue.
 pub(super) const DELEGATE: i32 = -1;
 
-/// The type of a value.
+/// The type of a Lua value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LuaType {
     Absent,
@@ -74,7 +78,7 @@ pub(super) enum LuaType {
     Thread,
 }
 
-/// A function that is running.
+/// The debug information of a function on Lua's call stack.
 pub(super) struct Activation {
     pub name: Option<Vec<u8>>,
     pub is_method: bool,
@@ -87,36 +91,37 @@ pub(super) struct Activation {
 #[derive(Debug)]
 pub(super) struct LuaState {
     main: *mut lua_State,
-    /// Lua has a pointer to this too, which a `Box` would not allow.
-    ambient: Rc<Ambient>,
+    /// Stored in an `Rc` because Lua also holds a pointer to it, which would violate the aliasing
+    /// rules of `Box`.
+    shared: Rc<SharedLuaState>,
 }
 
-/// What the allocator, the hook and the libraries share.
+/// The state shared by the allocator, the instruction hook and the libraries.
 #[derive(Debug)]
-struct Ambient {
+struct SharedLuaState {
     /// The key of [`quorate_lua_hash`].
     hash_key: (u64, SharedSeed),
     budget: Budget,
     settings: RunSettings,
     host: Cell<Option<NonNull<dyn Host>>>,
-    /// The coroutine that runs. Null outside a run.
+    /// The running coroutine. Null outside a run.
     running: Cell<*mut lua_State>,
-    /// Whether Lua's own code runs, so that a jump is allowed.
+    /// Whether Lua's C code is running, in which case `longjmp` is allowed.
     may_jump: Cell<bool>,
-    /// Where the thread's stack stood when the run began.
+    /// The position of the thread's stack at the start of the run.
     entered_at: Cell<usize>,
 }
 
-/// The values of one call: its arguments, and above them what it has pushed.
+/// The Lua stack frame of one call: its arguments, followed by the values that it has pushed.
 pub(super) struct Stack<'a> {
     state: *mut lua_State,
-    ambient: &'a Ambient,
+    shared: &'a SharedLuaState,
     arguments: i32,
 }
 
 impl LuaState {
     pub(crate) fn new(hash_seed: u64) -> LuaState {
-        let ambient = Rc::new(Ambient {
+        let shared = Rc::new(SharedLuaState {
             hash_key: (hash_seed, SharedSeed::from_u64(hash_seed)),
             budget: Budget::default(),
             settings: RunSettings::default(),
@@ -125,13 +130,13 @@ impl LuaState {
             may_jump: Cell::default(),
             entered_at: Cell::default(),
         });
-        // SAFETY: `ambient` outlives the state. No allocation fails, so the state is not null.
-        let main = unsafe { ffi::lua_newstate(allocate, Rc::as_ptr(&ambient).cast_mut().cast()) };
-        LuaState { main, ambient }
+        // SAFETY: `shared` outlives the state. No allocation fails, so the state is not null.
+        let main = unsafe { ffi::lua_newstate(allocate, Rc::as_ptr(&shared).cast_mut().cast()) };
+        LuaState { main, shared }
     }
 
     pub(crate) fn budget(&self) -> &Budget {
-        &self.ambient.budget
+        &self.shared.budget
     }
 
     /// Runs `body` on an empty stack with a new budget.
@@ -141,151 +146,158 @@ impl LuaState {
         memory_max: usize,
         body: impl FnOnce(&mut Stack<'_>) -> T,
     ) -> T {
-        let ambient = &*self.ambient;
-        // SAFETY: only the lifetime changes, and the pointer is removed before this returns.
-        ambient.host.set(host.map(|host| unsafe {
+        let shared = &*self.shared;
+        // SAFETY: only the lifetime changes, and the pointer is cleared before this function
+        // returns.
+        shared.host.set(host.map(|host| unsafe {
             mem::transmute::<NonNull<dyn Host + '_>, NonNull<dyn Host>>(NonNull::from(host))
         }));
-        ambient.budget.begin(memory_max);
-        ambient.entered_at.set(thread_stack_position());
-        ambient.running.set(self.main);
-        ambient.hook_after(ambient.budget.stride());
-        let mut stack = Stack { state: self.main, ambient, arguments: 0 };
+        shared.budget.begin(memory_max);
+        shared.entered_at.set(thread_stack_position());
+        shared.running.set(self.main);
+        shared.hook_after(shared.budget.stride());
+        let mut stack = Stack { state: self.main, shared, arguments: 0 };
         let result = body(&mut stack);
         stack.truncate(0);
-        ambient.running.set(ptr::null_mut());
-        ambient.host.set(None);
+        shared.running.set(ptr::null_mut());
+        shared.host.set(None);
         result
     }
 }
 
 impl Drop for LuaState {
     fn drop(&mut self) {
-        self.ambient.running.set(ptr::null_mut());
+        self.shared.running.set(ptr::null_mut());
         // SAFETY: no `Stack` outlives `enter`, so this is the last use of the state.
         unsafe { ffi::lua_close(self.main) }
     }
 }
 
-impl Ambient {
+impl SharedLuaState {
     fn hook_after(&self, instructions: usize) {
         let running = self.running.get();
         if !running.is_null() {
-            // SAFETY: a running coroutine is alive. Lua allows this call at any moment.
+            // SAFETY: a running coroutine is alive, and Lua allows `lua_sethook` at any time.
             unsafe { ffi::lua_sethook(running, Some(hook), ffi::LUA_MASKCOUNT, instructions as _) };
         }
     }
 
-    fn with_host<T>(&self, ask: impl FnOnce(&mut dyn Host) -> T) -> Option<T> {
+    fn with_host<T>(&self, callback: impl FnOnce(&mut dyn Host) -> T) -> Option<T> {
         let mut host = self.host.take()?;
-        // SAFETY: `enter` holds the borrow. The pointer is out of its cell while it is in use.
-        let answer = ask(unsafe { host.as_mut() });
+        // SAFETY: `enter` holds the borrow. The pointer is taken out of its cell while in use, so
+        // it is not aliased.
+        let answer = callback(unsafe { host.as_mut() });
         self.host.set(Some(host));
         Some(answer)
     }
 
-    fn alive(&self) -> Fallible {
-        self.budget.ended().map_or(Ok(()), |_| Err(Thrown))
+    fn check_interrupted(&self) -> Fallible {
+        self.budget.interrupted().map_or(Ok(()), |_| Err(Thrown))
     }
 
     fn poll(&self) -> Fallible {
-        self.alive()?;
+        self.check_interrupted()?;
         if let Some(Err(_)) = self.with_host(|host| host.poll()) {
-            self.budget.end(Interrupted::Stopped);
+            self.budget.interrupt(Interrupted::Stopped);
         }
-        self.alive()
+        self.check_interrupted()
     }
 }
 
-/// The run: its host, work and memory.
+/// Access to the current run's host and budget.
 impl<'a> Stack<'a> {
     pub(crate) fn budget(&self) -> &'a Budget {
-        &self.ambient.budget
+        &self.shared.budget
     }
 
     pub(crate) fn settings(&self) -> &'a RunSettings {
-        &self.ambient.settings
+        &self.shared.settings
     }
 
-    /// Asks the host. A run that has ended never reaches it.
-    pub(crate) fn host<T>(&self, ask: impl FnOnce(&mut dyn Host) -> T) -> Fallible<T> {
-        self.alive()?;
-        self.ambient.with_host(ask).ok_or_else(|| self.end(Interrupted::Stopped))
+    /// Calls the host. Fails without calling it if the run has been interrupted.
+    pub(crate) fn host<T>(&self, callback: impl FnOnce(&mut dyn Host) -> T) -> Fallible<T> {
+        self.check_interrupted()?;
+        self.shared.with_host(callback).ok_or_else(|| self.interrupt(Interrupted::Stopped))
     }
 
-    /// Fails if the run has ended. Every function that catches errors asks this afterwards.
-    pub(crate) fn alive(&self) -> Fallible {
-        self.ambient.alive()
+    /// Fails if the run has been interrupted. Every function that catches Lua errors must call this
+    /// afterwards.
+    pub(crate) fn check_interrupted(&self) -> Fallible {
+        self.shared.check_interrupted()
     }
 
-    pub(crate) fn end(&self, reason: Interrupted) -> Thrown {
-        self.budget().end(reason);
+    pub(crate) fn interrupt(&self, reason: Interrupted) -> Thrown {
+        self.budget().interrupt(reason);
         Thrown
     }
 
-    /// Counts work, and polls the host when that is due.
+    /// Adds `units` of work, and polls the host if a poll is due.
     #[inline]
     pub(crate) fn spend(&self, units: usize) -> Fallible {
         if self.budget().spend(units) { self.pause() } else { Ok(()) }
     }
 
-    /// Counts the work of one instruction.
+    /// Adds the cost of one instruction to the run's work.
     pub(crate) fn step(&self) -> Fallible {
-        self.spend(self.budget().instruction())
+        self.spend(self.budget().instruction_cost())
     }
 
-    /// The script can reach a block of this size.
-    pub(crate) fn notice(&self, bytes: usize) {
-        if self.budget().notice(bytes) {
-            self.ambient.hook_after(1);
+    /// Records that the script can reach an allocation of this size, which may make polls more
+    /// frequent.
+    pub(crate) fn record_block_size(&self, bytes: usize) {
+        if self.budget().record_block_size(bytes) {
+            self.shared.hook_after(1);
         }
     }
 
-    /// Ends the run unless this much memory is free.
+    /// Ensures that `bytes` fit in the memory budget, collecting garbage if necessary. Interrupts
+    /// the run if they do not fit.
     pub(crate) fn reserve(&self, bytes: usize) -> Fallible {
         let fits = || bytes <= self.budget().free();
         if !fits() && bytes <= self.budget().allowance() {
             self.collect()?;
         }
-        if fits() { Ok(()) } else { Err(self.end(Interrupted::OutOfMemory)) }
+        if fits() { Ok(()) } else { Err(self.interrupt(Interrupted::OutOfMemory)) }
     }
 
-    /// Collects all garbage in steps. The cycle under way may miss some, so a second one follows.
+    /// Collects all garbage incrementally. Runs two cycles, because the cycle already in progress
+    /// may miss some.
     #[cold]
     pub(crate) fn collect(&self) -> Fallible {
         let mut cycles = 0;
         while cycles < 2 {
             // SAFETY: there are no finalisers, and every borrowed string is on a stack.
             cycles += unsafe { ffi::lua_gc(self.state, ffi::LUA_GCSTEP, 8) };
-            self.ambient.poll()?;
+            self.shared.poll()?;
         }
-        self.budget().plan_collection();
+        self.budget().schedule_collection();
         Ok(())
     }
 
     #[cold]
     fn pause(&self) -> Fallible {
-        self.ambient.poll()?;
+        self.shared.poll()?;
         if self.budget().wants_collection() { self.collect() } else { Ok(()) }
     }
 
-    /// Makes room for more values, if Lua allows so many.
-    pub(crate) fn has_room(&self, slots: usize) -> bool {
+    /// Grows Lua's stack by `slots` values. Returns false if that would exceed Lua's limit.
+    pub(crate) fn check_stack(&self, slots: usize) -> bool {
         // SAFETY: the state is alive, and this call cannot jump.
         i32::try_from(slots)
             .is_ok_and(|slots| unsafe { ffi::lua_checkstack(self.state, slots) != 0 })
     }
 
-    /// Whether both Lua's stack and the thread's have room for one more level of a recursion.
-    pub(crate) fn may_descend(&self) -> bool {
-        self.ambient.entered_at.get().abs_diff(thread_stack_position()) < THREAD_STACK_BYTES_MAX
-            && self.has_room(8)
+    /// Returns whether both Lua's stack and the thread's stack have space for another level of
+    /// recursion.
+    pub(crate) fn can_recurse(&self) -> bool {
+        self.shared.entered_at.get().abs_diff(thread_stack_position()) < THREAD_STACK_BYTES_MAX
+            && self.check_stack(8)
     }
 }
 
 /// Reading values.
 impl<'a> Stack<'a> {
-    /// The number of arguments.
+    /// Returns the number of arguments.
     pub(crate) fn arguments(&self) -> i32 {
         self.arguments
     }
@@ -320,38 +332,39 @@ impl<'a> Stack<'a> {
         unsafe { ffi::lua_iscfunction(self.state, at) != 0 }
     }
 
-    /// Whether a value is a number, or a string that spells one.
+    /// Returns whether a value is a number or a string convertible to one.
     pub(crate) fn is_numeric(&self, at: i32) -> bool {
         // SAFETY: the state is alive, and this call cannot jump.
         unsafe { ffi::lua_isnumber(self.state, at) != 0 }
     }
 
-    /// A value as a number, or 0.
+    /// Returns a value as a number, or 0 if it is not convertible.
     pub(crate) fn number(&self, at: i32) -> f64 {
         // SAFETY: the state is alive, and this call cannot jump.
         unsafe { ffi::lua_tonumber(self.state, at) }
     }
 
-    /// The length of a string or a table.
+    /// Returns the length of a string or a table.
     pub(crate) fn length(&self, at: i32) -> usize {
         // SAFETY: the state is alive, and this call cannot jump.
         unsafe { ffi::lua_objlen(self.state, at) }
     }
 
-    /// A string. A number is turned into a string in its place.
+    /// Returns the bytes of a string. A number is first converted to a string in place.
     pub(crate) fn bytes(&self, at: i32) -> Option<&[u8]> {
         let mut length = 0;
-        // SAFETY: Lua never moves a string, and removing it from the stack takes `&mut self`.
+        // SAFETY: Lua never moves a string, and removing it from the stack requires `&mut self`.
         unsafe {
             let start = ffi::lua_tolstring(self.state, at, &mut length);
             (!start.is_null()).then(|| slice::from_raw_parts(start.cast(), length))
         }
     }
 
-    /// As [`Stack::bytes`], for an argument or an upvalue, and for the whole call.
+    /// Like [`Stack::bytes`], but only for an argument or an upvalue. The slice is valid for the
+    /// whole call.
     pub(crate) fn pinned(&self, at: i32) -> Option<&'a [u8]> {
         let bytes = self.is_pinned(at).then(|| self.bytes(at))??;
-        // SAFETY: `truncate` and `replace` leave pinned strings where they are.
+        // SAFETY: `truncate` and `replace` never remove a pinned string.
         Some(unsafe { &*ptr::from_ref(bytes) })
     }
 
@@ -359,9 +372,9 @@ impl<'a> Stack<'a> {
         at < GLOBALS || (1..=self.arguments).contains(&at)
     }
 
-    /// The function `level` calls below this one.
+    /// Returns the function at `level` of the call stack, where 0 is the current function.
     pub(crate) fn activation(&self, level: i32) -> Option<Activation> {
-        // SAFETY: zeroes are a valid record. Lua fills it with C strings that live as long as
+        // SAFETY: an all-zero record is valid. Lua fills it with C strings that stay alive while
         // the function runs.
         unsafe {
             let mut record: ffi::lua_Debug = mem::zeroed();
@@ -384,7 +397,7 @@ impl<'a> Stack<'a> {
 
 /// Pushing and removing values.
 impl Stack<'_> {
-    /// Removes the values above `top`, but no argument.
+    /// Removes the values above `top`, but never an argument.
     pub(crate) fn truncate(&mut self, top: i32) {
         // SAFETY: the state is alive, and this call cannot jump.
         unsafe { ffi::lua_settop(self.state, top.max(self.arguments)) }
@@ -394,7 +407,7 @@ impl Stack<'_> {
         self.truncate(self.top() - count);
     }
 
-    /// Moves the top value to `at`.
+    /// Pops the top value and stores it at index `at`.
     pub(crate) fn replace(&mut self, at: i32) {
         assert!(!self.is_pinned(at) || self.kind(at) != LuaType::String, "a pinned string stays");
         // SAFETY: the state is alive, and this call cannot jump.
@@ -426,7 +439,7 @@ impl Stack<'_> {
         unsafe { ffi::lua_pushnumber(self.state, value) }
     }
 
-    /// Pushes a short string of our own.
+    /// Pushes a short internal string, without checking the budget.
     pub(crate) fn push_name(&self, name: &str) {
         // SAFETY: there is a free slot, and no allocation fails while Rust runs.
         unsafe { ffi::lua_pushlstring_(self.state, name.as_ptr().cast(), name.len()) }
@@ -434,25 +447,25 @@ impl Stack<'_> {
 
     pub(crate) fn push_bytes(&self, bytes: &[u8]) -> Fallible {
         self.reserve(bytes.len())?;
-        self.notice(bytes.len());
+        self.record_block_size(bytes.len());
         // SAFETY: there is a free slot, and no allocation fails while Rust runs.
         unsafe { ffi::lua_pushlstring(self.state, bytes.as_ptr().cast(), bytes.len()) };
-        self.spend(self.budget().instruction() + bytes.len() / 4)
+        self.spend(self.budget().instruction_cost() + bytes.len() / 4)
     }
 
-    /// Pushes a table that expects so many elements.
+    /// Pushes a new table with a capacity hint of `elements` array entries.
     pub(crate) fn push_table(&self, elements: usize) {
         // SAFETY: there is a free slot, and no allocation fails while Rust runs.
         unsafe { ffi::lua_createtable(self.state, elements.min(1024) as c_int, 0) }
     }
 
-    /// Pushes the caller's place as errors begin with it: `user_script:1: `.
-    pub(crate) fn push_place(&self) {
+    /// Pushes the caller's source location as an error prefix, such as `user_script:1: `.
+    pub(crate) fn push_location(&self) {
         // SAFETY: there is a free slot, and no allocation fails while Rust runs.
         unsafe { ffi::luaL_where(self.state, 1) }
     }
 
-    /// Pushes a function that takes the top values as its upvalues.
+    /// Pops `upvalues` values and pushes a closure that has them as its upvalues.
     pub(crate) fn push_native(&mut self, native: Native, upvalues: i32) {
         // SAFETY: there is a free slot, and no allocation fails while Rust runs.
         unsafe {
@@ -462,23 +475,23 @@ impl Stack<'_> {
         }
     }
 
-    /// Pushes a C function for `a < b`.
+    /// Pushes a C function that evaluates `a < b`.
     pub(crate) fn push_less_than(&self) {
         // SAFETY: there is a free slot, and no allocation fails while Rust runs.
         unsafe { ffi::lua_pushcfunction(self.state, less_than) }
     }
 }
 
-/// Tables. All access is raw, except [`Stack::look_up`].
+/// Table access. All of it is raw, except [`Stack::look_up`].
 impl Stack<'_> {
-    /// Replaces the key on top with its value.
+    /// Replaces the key on top of the stack with its value in `table`.
     pub(crate) fn get(&mut self, table: i32) -> LuaType {
         // SAFETY: the state is alive, and this call cannot jump.
         unsafe { ffi::lua_rawget_(self.state, table) };
         self.kind(-1)
     }
 
-    /// As [`Stack::get`], with `__index`. `table` counts from the bottom.
+    /// Like [`Stack::get`], but honours `__index`. `table` must be an absolute index.
     pub(crate) fn look_up(&mut self, table: i32) -> Fallible {
         // SAFETY: there is a free slot, and no allocation fails while Rust runs.
         unsafe { ffi::lua_pushcfunction(self.state, index) };
@@ -499,7 +512,7 @@ impl Stack<'_> {
         self.get(after_push(table))
     }
 
-    /// Stores the key and the value on top.
+    /// Pops a key and a value (on top), and stores them in `table`.
     pub(crate) fn set(&mut self, table: i32) -> Fallible {
         match self.kind(-2) {
             LuaType::Nil => return Err(self.raise(b"table index is nil")),
@@ -512,13 +525,13 @@ impl Stack<'_> {
         self.step()
     }
 
-    /// Stores the value on top.
+    /// Pops a value and stores it in `table` at `index`.
     pub(crate) fn set_element(&mut self, table: i32, index: i32) {
         // SAFETY: the key is valid, and the memory limit keeps the table from overflowing.
         unsafe { ffi::lua_rawseti_(self.state, table, index) }
     }
 
-    /// Stores the value on top.
+    /// Pops a value and stores it in `table` under `name`.
     pub(crate) fn set_field(&mut self, table: i32, name: &str) {
         self.push_name(name);
         // SAFETY: the key is valid, and the memory limit keeps the table from overflowing.
@@ -528,11 +541,13 @@ impl Stack<'_> {
         }
     }
 
-    /// Replaces the key on top with the next key and its value, or removes it after the last.
-    /// No script may run during a walk, and the key must not be turned into a string.
+    /// Replaces the key on top of the stack with the next key and its value. After the last entry,
+    /// pops the key and returns false.
+    ///
+    /// No script may run during a traversal, and the key must not be converted to a string.
     pub(crate) fn advance(&mut self, table: i32) -> Fallible<bool> {
         self.step()?;
-        // SAFETY: the table has not changed since it gave this key, so Lua finds the key.
+        // SAFETY: the table has not changed since it returned this key, so Lua finds the key.
         Ok(unsafe { ffi::lua_next(self.state, table) != 0 })
     }
 
@@ -542,7 +557,7 @@ impl Stack<'_> {
         unsafe { ffi::lua_getmetatable(self.state, at) != 0 }
     }
 
-    /// Takes the table on top as a value's metatable.
+    /// Pops a table and sets it as the metatable of the value at `at`.
     pub(crate) fn set_metatable(&mut self, at: i32) {
         // SAFETY: the state is alive, and this call cannot jump.
         unsafe { ffi::lua_setmetatable(self.state, at) };
@@ -551,24 +566,27 @@ impl Stack<'_> {
 
 /// Calls into Lua.
 impl Stack<'_> {
-    /// Calls the function below its arguments on top.
+    /// Calls a function in protected mode. The function and then its arguments must be on top of
+    /// the stack.
     pub(crate) fn call(&mut self, arguments: i32, results: i32) -> Fallible {
         self.call_handled(arguments, results, 0)
     }
 
-    /// As [`Stack::call`], with the index of an error handler.
+    /// Like [`Stack::call`], with the error handler at stack index `handler`.
     pub(crate) fn call_handled(&mut self, arguments: i32, results: i32, handler: i32) -> Fallible {
         self.step()?;
-        self.ambient.may_jump.set(true);
-        // SAFETY: every jump ends inside this call.
+        self.shared.may_jump.set(true);
+        // SAFETY: `lua_pcall` catches every `longjmp`.
         let status = unsafe { ffi::lua_pcall(self.state, arguments, results, handler) };
-        self.ambient.may_jump.set(false);
-        if status == 0 { self.alive() } else { Err(Thrown) }
+        self.shared.may_jump.set(false);
+        if status == 0 { self.check_interrupted() } else { Err(Thrown) }
     }
 
-    /// Calls the first argument with the others. Leaves the one value that was pushed before, and
-    /// above it the results. This consumes the arguments, so the caller must have pinned none.
-    /// Copies would halve the number of arguments that `pcall` can take.
+    /// Calls the first argument with the remaining arguments. The caller must have pushed exactly
+    /// one value, which ends up below the results.
+    ///
+    /// The call consumes the arguments, so the caller must not hold any of them as a pinned string.
+    /// Copying them instead would halve the number of arguments that `pcall` accepts.
     pub(crate) fn call_arguments(&mut self) -> Fallible {
         let count = mem::take(&mut self.arguments);
         // SAFETY: the state is alive, and this call cannot jump.
@@ -576,31 +594,34 @@ impl Stack<'_> {
         self.call(count - 1, ALL)
     }
 
-    /// As [`Stack::call`], for a function that resumes the coroutine in an argument or upvalue.
+    /// Like [`Stack::call`], for a function that resumes a coroutine. `coroutine` is the index of
+    /// the argument or upvalue that holds it.
     pub(crate) fn call_resuming(&mut self, coroutine: i32, arguments: i32) -> Fallible {
-        // Each coroutine counts its own instructions, and each switch begins the count anew.
+        // Poll here, because each coroutine has its own instruction counter and every switch resets
+        // it.
         self.pause()?;
-        // SAFETY: the coroutine stays in its slot, and so alive, until it is replaced below.
-        self.ambient.running.set(unsafe { ffi::lua_tothread(self.state, coroutine) });
-        self.ambient.hook_after(self.budget().stride());
+        // SAFETY: the coroutine stays in its slot, and therefore alive, until `running` is restored
+        // below.
+        self.shared.running.set(unsafe { ffi::lua_tothread(self.state, coroutine) });
+        self.shared.hook_after(self.budget().stride());
         let result = self.call(arguments, ALL);
-        self.ambient.running.set(self.state);
-        self.ambient.hook_after(1);
+        self.shared.running.set(self.state);
+        self.shared.hook_after(1);
         result
     }
 
-    /// Compiles text and pushes the function.
+    /// Compiles source text and pushes the resulting function.
     pub(crate) fn compile(&mut self, source: &[u8], name: &[u8]) -> Fallible {
         self.push_bytes(before_nul(name))?;
-        let mut feed = SourceFeed { ambient: self.ambient, rest: source };
-        // SAFETY: a Lua string ends with a zero, `feed` outlives the call, and every jump ends
-        // inside `lua_load`.
+        let mut feed = SourceReader { shared: self.shared, rest: source };
+        // SAFETY: a Lua string is NUL-terminated, `feed` outlives the call, and `lua_load` catches
+        // every `longjmp`.
         let status = unsafe {
             let name = ffi::lua_tostring(self.state, -1);
             ffi::lua_load(self.state, read_source, (&raw mut feed).cast(), name)
         };
         self.replace(-2);
-        if status == 0 { self.alive() } else { Err(Thrown) }
+        if status == 0 { self.check_interrupted() } else { Err(Thrown) }
     }
 
     /// Opens the base, table, string and math libraries.
@@ -615,12 +636,12 @@ impl Stack<'_> {
     }
 }
 
-/// The index of an upvalue of a [`Native`], counted from 1.
+/// Returns the pseudo-index of an upvalue of a [`Native`]. Upvalues are numbered from 1.
 pub(super) const fn upvalue(number: i32) -> i32 {
     ffi::lua_upvalueindex(number + 1)
 }
 
-/// A string as C sees it.
+/// Returns the bytes before the first NUL, which is all that C code would see.
 pub(super) fn before_nul(bytes: &[u8]) -> &[u8] {
     &bytes[..memchr::memchr(0, bytes).unwrap_or(bytes.len())]
 }
@@ -634,25 +655,25 @@ fn thread_stack_position() -> usize {
     (&raw const marker).addr()
 }
 
-/// Runs Rust code on behalf of Lua and raises its error.
+/// Runs a Rust function for Lua, and raises its error, if any, as a Lua error.
 ///
 /// # Safety
-/// Lua is calling with `state`, and the calling frame owns nothing.
-unsafe fn serve(state: *mut lua_State, native: Native) -> c_int {
-    // SAFETY: the allocator's argument is the state's `Ambient`. The frames of `native` are gone
-    // before the jump, and a `Stack` has no destructor.
+/// Lua must be calling with `state`, and the calling frame must own nothing that needs dropping.
+unsafe fn run_native(state: *mut lua_State, native: Native) -> c_int {
+    // SAFETY: the allocator's user data is the state's `SharedLuaState`. `native` returns before the
+    // `longjmp`, and `Stack` has no destructor.
     unsafe {
-        let mut ambient = ptr::null_mut();
-        ffi::lua_getallocf(state, &mut ambient);
-        let ambient = &*ambient.cast::<Ambient>();
-        let mut stack = Stack { state, ambient, arguments: ffi::lua_gettop(state) };
-        let could_jump = ambient.may_jump.replace(false);
+        let mut shared = ptr::null_mut();
+        ffi::lua_getallocf(state, &mut shared);
+        let shared = &*shared.cast::<SharedLuaState>();
+        let mut stack = Stack { state, shared, arguments: ffi::lua_gettop(state) };
+        let could_jump = shared.may_jump.replace(false);
         let result = native(&mut stack);
-        ambient.may_jump.set(could_jump);
+        shared.may_jump.set(could_jump);
         if let Ok(results) = result {
             return results;
         }
-        if ambient.alive().is_err() {
+        if shared.check_interrupted().is_err() {
             stack.truncate(0);
             stack.push_nil();
         }
@@ -664,7 +685,7 @@ unsafe extern "C-unwind" fn dispatch(state: *mut lua_State) -> c_int {
     // SAFETY: `push_native` put a `Native` into the first upvalue. This frame owns nothing.
     unsafe {
         let native = ffi::lua_touserdata(state, ffi::lua_upvalueindex(1));
-        match serve(state, mem::transmute::<*mut c_void, Native>(native)) {
+        match run_native(state, mem::transmute::<*mut c_void, Native>(native)) {
             DELEGATE => ffi::lua_tocfunction(state, upvalue(1)).map_or(0, |stock| stock(state)),
             results => results,
         }
@@ -674,17 +695,17 @@ unsafe extern "C-unwind" fn dispatch(state: *mut lua_State) -> c_int {
 unsafe extern "C-unwind" fn hook(state: *mut lua_State, _: *mut ffi::lua_Debug) {
     let pause: Native = |lua| {
         lua.pause()?;
-        lua.ambient.hook_after(lua.budget().stride());
+        lua.shared.hook_after(lua.budget().stride());
         Ok(0)
     };
     // SAFETY: a hook may raise an error. This frame owns nothing.
-    unsafe { serve(state, pause) };
+    unsafe { run_native(state, pause) };
 }
 
 unsafe extern "C-unwind" fn less_than(state: *mut lua_State) -> c_int {
     // SAFETY: Lua is calling, and this frame owns nothing.
     unsafe {
-        serve(state, |lua| lua.step().map(|()| 0));
+        run_native(state, |lua| lua.step().map(|()| 0));
         ffi::lua_pushboolean(state, ffi::lua_lessthan(state, 1, 2));
     }
     1
@@ -696,9 +717,9 @@ unsafe extern "C-unwind" fn index(state: *mut lua_State) -> c_int {
     1
 }
 
-/// The source that the parser has yet to read.
-struct SourceFeed<'a> {
-    ambient: &'a Ambient,
+/// The source text that the parser has not yet read.
+struct SourceReader<'a> {
+    shared: &'a SharedLuaState,
     rest: &'a [u8],
 }
 
@@ -707,11 +728,11 @@ unsafe extern "C-unwind" fn read_source(
     feed: *mut c_void,
     size: *mut usize,
 ) -> *const c_char {
-    // SAFETY: `compile` passes its feed, and Lua a place for the size.
-    let (feed, size) = unsafe { (&mut *feed.cast::<SourceFeed<'_>>(), &mut *size) };
+    // SAFETY: `compile` passes a `SourceReader`, and Lua passes a valid pointer for the size.
+    let (feed, size) = unsafe { (&mut *feed.cast::<SourceReader<'_>>(), &mut *size) };
     let mut piece: &[u8] = &[];
-    if feed.ambient.poll().is_ok() {
-        (piece, feed.rest) = feed.rest.split_at(feed.rest.len().min(SOURCE_PIECE_BYTES));
+    if feed.shared.poll().is_ok() {
+        (piece, feed.rest) = feed.rest.split_at(feed.rest.len().min(SOURCE_CHUNK_BYTES));
     }
     *size = piece.len();
     piece.as_ptr().cast()
@@ -720,46 +741,48 @@ unsafe extern "C-unwind" fn read_source(
 /// Hashes a string or a number for the patched interpreter (see `build.rs`).
 ///
 /// # Safety
-/// `ambient` is the allocator's argument, and `bytes` points to `length` readable bytes.
+/// `shared` must be the allocator's user data, and `bytes` must point to `length` readable bytes.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn quorate_lua_hash(
-    ambient: *mut c_void,
+    shared: *mut c_void,
     bytes: *const c_void,
     length: usize,
 ) -> c_uint {
-    // SAFETY: see above. Lua never passes a null pointer, even for an empty string.
-    let (ambient, bytes) =
-        unsafe { (&*ambient.cast::<Ambient>(), slice::from_raw_parts(bytes.cast(), length)) };
-    let mut hasher = FoldHasher::with_seed(ambient.hash_key.0, &ambient.hash_key.1);
+    // SAFETY: guaranteed by the caller. Lua never passes a null pointer, even for an empty string.
+    let (shared, bytes) =
+        unsafe { (&*shared.cast::<SharedLuaState>(), slice::from_raw_parts(bytes.cast(), length)) };
+    let mut hasher = FoldHasher::with_seed(shared.hash_key.0, &shared.hash_key.1);
     hasher.write(bytes);
     hasher.finish() as c_uint
 }
 
 unsafe extern "C" fn allocate(
-    ambient: *mut c_void,
+    shared: *mut c_void,
     block: *mut c_void,
     old: usize,
     new: usize,
 ) -> *mut c_void {
-    // SAFETY: `LuaState::new` passed this pointer, and the `Ambient` outlives the state.
-    let ambient = unsafe { &*ambient.cast::<Ambient>() };
-    let budget = &ambient.budget;
+    // SAFETY: `LuaState::new` passed this pointer, and the `SharedLuaState` outlives the state.
+    let shared = unsafe { &*shared.cast::<SharedLuaState>() };
+    let budget = &shared.budget;
     if new > old {
-        // A block that grows is an array, not a string. Its values are read a word at a time.
+        // A reallocated block is an array, not a string. It is read a word at a time, so it costs
+        // an eighth as much.
         let weight = if old == 0 { new } else { new / 8 };
         if new - old > budget.free() {
-            budget.end(Interrupted::OutOfMemory);
-            ambient.hook_after(1);
-            if ambient.may_jump.get() && new >= REFUSED_BYTES_MIN {
+            budget.interrupt(Interrupted::OutOfMemory);
+            shared.hook_after(1);
+            if shared.may_jump.get() && new >= FAILABLE_BYTES_MIN {
                 return ptr::null_mut();
             }
-        } else if budget.notice(weight) || budget.wants_collection() {
-            ambient.hook_after(1);
+        } else if budget.record_block_size(weight) || budget.wants_collection() {
+            shared.hook_after(1);
         }
     }
     budget.resized(old, new);
-    // SAFETY: Lua passes a block of ours with its size, or null with 0. A size that comes this far
-    // is at most a small multiple of the limit. Lua's objects hold pointers and doubles.
+    // SAFETY: Lua passes either a block from this allocator with its size, or null with size 0. Any
+    // size that reaches this point is at most a small multiple of the limit. Lua's objects hold
+    // pointers and doubles, so 8-byte alignment is enough.
     unsafe {
         let layout = |size| Layout::from_size_align_unchecked(size, 8);
         if new == 0 {

@@ -1,13 +1,13 @@
-//! The functions of the `string` library that can take long, with polls.
+//! Interruptible versions of the potentially slow functions of the `string` library.
 
 use std::ops::Range;
 
-use super::base::weighed;
+use super::base::charge_and_delegate;
 use super::buffer::Metered;
 use super::pattern::{Captured, LuaMatcher};
 use super::stack::{Fallible, LuaType, Stack, before_nul, upvalue};
 
-/// The bytes that `rep`, `upper`, `lower` and `reverse` make at a time.
+/// The number of bytes that `rep`, `upper`, `lower` and `reverse` produce per step.
 const BLOCK_BYTES: usize = 4096;
 
 pub(super) fn install(lua: &mut Stack<'_>) {
@@ -21,14 +21,14 @@ pub(super) fn install(lua: &mut Stack<'_>) {
         ("upper", |lua| change_case(lua, <[u8]>::to_ascii_uppercase)),
         ("lower", |lua| change_case(lua, <[u8]>::to_ascii_lowercase)),
         ("reverse", reverse),
-        ("format", weighed),
-        ("char", weighed),
+        ("format", charge_and_delegate),
+        ("char", charge_and_delegate),
     ]);
 }
 
 fn rep(lua: &mut Stack<'_>) -> Fallible<i32> {
-    let text = lua.need_bytes(1)?;
-    let times = (lua.need_integer(2)? as i32).max(0) as usize;
+    let text = lua.check_bytes(1)?;
+    let times = (lua.check_integer(2)? as i32).max(0) as usize;
     let total = text.len().saturating_mul(times);
     lua.reserve(total)?;
     let several = text.repeat(times.min(BLOCK_BYTES / text.len().max(1)));
@@ -42,33 +42,33 @@ fn rep(lua: &mut Stack<'_>) -> Fallible<i32> {
 }
 
 fn change_case(lua: &mut Stack<'_>, change: fn(&[u8]) -> Vec<u8>) -> Fallible<i32> {
-    let mut blocks = lua.need_bytes(1)?.chunks(BLOCK_BYTES);
+    let mut blocks = lua.check_bytes(1)?.chunks(BLOCK_BYTES);
     lua.push_built(|lua, out| blocks.try_for_each(|block| out.put(lua, &change(block))))
 }
 
 fn reverse(lua: &mut Stack<'_>) -> Fallible<i32> {
-    let mut blocks = lua.need_bytes(1)?.rchunks(BLOCK_BYTES);
+    let mut blocks = lua.check_bytes(1)?.rchunks(BLOCK_BYTES);
     let reversed = |block: &[u8]| Vec::from_iter(block.iter().rev().copied());
     lua.push_built(|lua, out| blocks.try_for_each(|block| out.put(lua, &reversed(block))))
 }
 
-/// The text, the pattern and the offset at which a search begins.
-fn need_search<'a>(lua: &mut Stack<'a>) -> Fallible<(&'a [u8], &'a [u8], usize)> {
-    let (text, pattern) = (lua.need_bytes(1)?, lua.need_bytes(2)?);
+/// Validates and returns the arguments of a search: the text, the pattern and the start offset.
+fn check_search_arguments<'a>(lua: &mut Stack<'a>) -> Fallible<(&'a [u8], &'a [u8], usize)> {
+    let (text, pattern) = (lua.check_bytes(1)?, lua.check_bytes(2)?);
     lua.spend(4 * pattern.len())?;
     let (start, length) = (lua.integer_or(3, 1)?, text.len() as i64);
     let from = if start < 0 { start + length } else { start - 1 };
     Ok((text, pattern, from.clamp(0, length) as usize))
 }
 
-/// A matcher, and whether its pattern is anchored.
+/// Returns a matcher, and whether its pattern is anchored.
 fn prepare<'a>(text: &'a [u8], pattern: &'a [u8]) -> (LuaMatcher<'a>, bool) {
     let rest = pattern.strip_prefix(b"^");
     (LuaMatcher::new(text, rest.unwrap_or(pattern)), rest.is_some())
 }
 
 fn find(lua: &mut Stack<'_>) -> Fallible<i32> {
-    let (text, pattern, from) = need_search(lua)?;
+    let (text, pattern, from) = check_search_arguments(lua)?;
     let (mut matcher, anchored) = prepare(text, pattern);
     let is_special = |byte| b"^$*+?.([%-".contains(byte);
     let found = if lua.is_true(4) || !before_nul(pattern).iter().any(is_special) {
@@ -87,7 +87,7 @@ fn find(lua: &mut Stack<'_>) -> Fallible<i32> {
 }
 
 fn first_match(lua: &mut Stack<'_>) -> Fallible<i32> {
-    let (text, pattern, from) = need_search(lua)?;
+    let (text, pattern, from) = check_search_arguments(lua)?;
     let (mut matcher, anchored) = prepare(text, pattern);
     let Some(found) = matcher.search(lua, from, anchored)? else {
         lua.push_nil();
@@ -98,7 +98,7 @@ fn first_match(lua: &mut Stack<'_>) -> Fallible<i32> {
 
 fn gmatch(lua: &mut Stack<'_>) -> Fallible<i32> {
     for at in [1, 2] {
-        lua.need_bytes(at)?;
+        lua.check_bytes(at)?;
         lua.push_copy(at);
     }
     lua.push_number(0.0);
@@ -106,7 +106,8 @@ fn gmatch(lua: &mut Stack<'_>) -> Fallible<i32> {
     Ok(1)
 }
 
-/// Its upvalues are the text, the pattern and the offset.
+/// Implements the iterator that `gmatch` returns. Its upvalues are the text, the pattern and the
+/// offset.
 fn next_match(lua: &mut Stack<'_>) -> Fallible<i32> {
     let [text, pattern] = [1, 2].map(|number| lua.pinned(upvalue(number)).unwrap_or_default());
     let from = lua.number(upvalue(3)) as usize;
@@ -120,10 +121,10 @@ fn next_match(lua: &mut Stack<'_>) -> Fallible<i32> {
 }
 
 fn gsub(lua: &mut Stack<'_>) -> Fallible<i32> {
-    let (text, pattern) = (lua.need_bytes(1)?, lua.need_bytes(2)?);
+    let (text, pattern) = (lua.check_bytes(1)?, lua.check_bytes(2)?);
     let most = lua.integer_or(4, i32::MAX.into())? as i32;
     let template = lua.pinned(3);
-    let is_computed = matches!(lua.given(3), LuaType::Function | LuaType::Table);
+    let is_computed = matches!(lua.argument_type(3), LuaType::Function | LuaType::Table);
     lua.require(template.is_some() || is_computed, 3, "string/function/table expected")?;
     let (mut matcher, anchored) = prepare(text, pattern);
     let most = if anchored { most.min(1) } else { most };
@@ -151,7 +152,7 @@ fn gsub(lua: &mut Stack<'_>) -> Fallible<i32> {
     Ok(2)
 }
 
-/// Writes a template with `%0` to `%9` filled in.
+/// Writes a replacement template, substituting `%0` to `%9`.
 fn expand<'a>(
     lua: &mut Stack<'_>,
     out: &mut Metered<'_>,
@@ -175,7 +176,8 @@ fn expand<'a>(
     out.put(lua, template)
 }
 
-/// Asks the function or table of `gsub` what replaces a match.
+/// Pushes the replacement for a match by calling the function, or indexing the table, that was
+/// passed to `gsub`.
 fn push_replacement(
     lua: &mut Stack<'_>,
     matcher: &LuaMatcher<'_>,
@@ -201,7 +203,7 @@ fn push_captures(
     found: &Range<usize>,
     count: usize,
 ) -> Fallible<i32> {
-    if !lua.has_room(count) {
+    if !lua.check_stack(count) {
         return Err(lua.fail("stack overflow (too many captures)"));
     }
     for number in 0..count {

@@ -1,4 +1,5 @@
-//! The `struct` library: values to C structures and back, as on a little-endian 64-bit machine.
+//! The `struct` library, which packs values into C structures and unpacks them. It uses the layout
+//! of a little-endian 64-bit machine.
 
 use super::buffer::Metered;
 use super::number;
@@ -6,7 +7,7 @@ use super::stack::{Fallible, Stack, before_nul};
 
 const INTEGER_BYTES_MAX: usize = 32;
 
-/// A format string that is being read.
+/// A parser for a format string.
 struct StructFormat<'a> {
     rest: &'a [u8],
     big_endian: bool,
@@ -16,9 +17,9 @@ struct StructFormat<'a> {
 /// One member of a structure.
 struct StructMember {
     letter: u8,
-    /// 0 if the size follows from the value.
+    /// The size in bytes, or 0 if it depends on the value.
     size: usize,
-    /// The bytes before it that align it.
+    /// The number of alignment bytes before the member.
     padding: usize,
 }
 
@@ -27,11 +28,11 @@ pub(super) fn install(lua: &mut Stack<'_>) {
 }
 
 impl<'a> StructFormat<'a> {
-    fn need(lua: &mut Stack<'a>) -> Fallible<StructFormat<'a>> {
-        Ok(StructFormat { rest: before_nul(lua.need_bytes(1)?), big_endian: false, alignment: 1 })
+    fn from_argument(lua: &mut Stack<'a>) -> Fallible<StructFormat<'a>> {
+        Ok(StructFormat { rest: before_nul(lua.check_bytes(1)?), big_endian: false, alignment: 1 })
     }
 
-    /// The next member, which follows `offset` bytes.
+    /// Parses the next member, given that `offset` bytes precede it.
     fn member(&mut self, lua: &mut Stack<'_>, offset: usize) -> Fallible<Option<StructMember>> {
         while let Some(&letter) = self.rest.split_off_first() {
             lua.spend(16)?;
@@ -94,7 +95,7 @@ impl<'a> StructFormat<'a> {
 }
 
 fn pack(lua: &mut Stack<'_>, out: &mut Metered<'_>) -> Fallible {
-    let mut format = StructFormat::need(lua)?;
+    let mut format = StructFormat::from_argument(lua)?;
     let mut at = 1;
     while let Some(StructMember { letter, size, padding }) =
         format.member(lua, out.written().len())?
@@ -108,16 +109,16 @@ fn pack(lua: &mut Stack<'_>, out: &mut Metered<'_>) -> Fallible {
         }
         let bits = match letter {
             b'c' | b's' => {
-                let text = lua.need_bytes(at)?;
+                let text = lua.check_bytes(at)?;
                 lua.require(text.len() >= size, at + 1, "string too short")?;
                 out.put(lua, if size == 0 { text } else { &text[..size] })?;
                 out.put(lua, if letter == b's' { b"\0" } else { b"" })?;
                 continue;
             }
             b'x' => 0,
-            b'f' => (lua.need_number(at)? as f32).to_bits().into(),
-            b'd' => lua.need_number(at)?.to_bits(),
-            _ => match lua.need_number(at)? {
+            b'f' => (lua.check_number(at)? as f32).to_bits().into(),
+            b'd' => lua.check_number(at)?.to_bits(),
+            _ => match lua.check_number(at)? {
                 value if value >= u64::MAX as f64 => 0,
                 value if value >= 0.0 => value as u64,
                 value => number::truncate(value) as u64,
@@ -134,15 +135,15 @@ fn pack(lua: &mut Stack<'_>, out: &mut Metered<'_>) -> Fallible {
 
 fn unpack(lua: &mut Stack<'_>) -> Fallible<i32> {
     const SHORT: &str = "data string too short";
-    let mut format = StructFormat::need(lua)?;
-    let data = lua.need_bytes(2)?;
+    let mut format = StructFormat::from_argument(lua)?;
+    let data = lua.check_bytes(2)?;
     let start = lua.integer_or(3, 1)?;
     lua.require(start != 0, 3, "offset must be 1 or greater")?;
     let mut offset = (start as usize).wrapping_sub(1);
     while let Some(StructMember { letter, mut size, padding }) = format.member(lua, offset)? {
         offset = offset.saturating_add(padding);
         let rest = data.get(offset..).ok_or_else(|| lua.bad_argument(2, SHORT))?;
-        if !lua.has_room(2) {
+        if !lua.check_stack(2) {
             return Err(lua.fail("stack overflow (too many results)"));
         }
         if letter == b's' {
@@ -182,7 +183,7 @@ fn read_number(letter: u8, bytes: &[u8], big_endian: bool) -> f64 {
 }
 
 fn size(lua: &mut Stack<'_>) -> Fallible<i32> {
-    let mut format = StructFormat::need(lua)?;
+    let mut format = StructFormat::from_argument(lua)?;
     let mut total = 0;
     while let Some(StructMember { letter, size, padding }) = format.member(lua, total)? {
         lua.require(letter != b's', 1, "option 's' has no fixed size")?;

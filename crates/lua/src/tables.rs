@@ -1,4 +1,5 @@
-//! The `table` library, with polls. A table of thirty elements can have a length of a billion.
+//! An interruptible version of the `table` library. Even small tables need this: a sparse table
+//! with 30 elements can have a length of a billion.
 
 use super::stack::{DELEGATE, Fallible, LuaType, Stack, upvalue};
 
@@ -14,10 +15,12 @@ pub(super) fn install(lua: &mut Stack<'_>) {
     ]);
 }
 
-/// Walks that the encoders share.
+/// Table traversals shared by the encoders.
 impl Stack<'_> {
-    /// Replaces the table on top with a list of its keys and values. Returns the number of pairs.
-    /// A weak table could lose entries between counting and writing them; the list cannot.
+    /// Replaces the table on top of the stack with a flat list of its keys and values. Returns the
+    /// number of pairs.
+    ///
+    /// A weak table could lose entries between counting and writing them, but the list cannot.
     pub(crate) fn flatten(&mut self) -> Fallible<i32> {
         let table = self.top();
         self.unseal(table);
@@ -34,7 +37,8 @@ impl Stack<'_> {
         Ok(pairs)
     }
 
-    /// The number of a table's keys and the highest, if all of them are positive integers.
+    /// Returns a table's key count and highest key, or `None` unless all keys are positive
+    /// integers.
     pub(crate) fn indices(&mut self, table: i32) -> Fallible<Option<(i32, i32)>> {
         let (mut count, mut highest) = (0, 0);
         self.push_nil();
@@ -51,9 +55,10 @@ impl Stack<'_> {
     }
 }
 
-/// The length of the first argument. The bound keeps the sum of two indices within an `i32`.
-fn need_length(lua: &mut Stack<'_>) -> Fallible<i32> {
-    lua.need(1, LuaType::Table)?;
+/// Returns the length of the table in the first argument. The length is limited so that the sum of
+/// two indices fits in an `i32`.
+fn check_length(lua: &mut Stack<'_>) -> Fallible<i32> {
+    lua.check_type(1, LuaType::Table)?;
     let length = lua.length(1);
     lua.require(length < 1 << 30, 1, "array too big")?;
     Ok(length as i32)
@@ -66,13 +71,13 @@ fn shift(lua: &mut Stack<'_>, from: i32, to: i32) -> Fallible {
 }
 
 fn insert(lua: &mut Stack<'_>) -> Fallible<i32> {
-    let end = need_length(lua)? + 1;
+    let end = check_length(lua)? + 1;
     let place = match lua.arguments() {
         2 => end,
-        3 => lua.need_integer(2)? as i32,
+        3 => lua.check_integer(2)? as i32,
         _ => return Err(lua.fail("wrong number of arguments to 'insert'")),
     };
-    lua.need_writable(1)?;
+    lua.check_writable(1)?;
     (place..end).rev().try_for_each(|index| shift(lua, index, index + 1))?;
     lua.push_copy(lua.arguments());
     lua.set_element(1, place);
@@ -80,7 +85,7 @@ fn insert(lua: &mut Stack<'_>) -> Fallible<i32> {
 }
 
 fn remove(lua: &mut Stack<'_>) -> Fallible<i32> {
-    let last = need_length(lua)?;
+    let last = check_length(lua)?;
     let place = lua.integer_or(2, last.into())? as i32;
     if !(1..=last).contains(&place) {
         return Ok(0);
@@ -94,7 +99,7 @@ fn remove(lua: &mut Stack<'_>) -> Fallible<i32> {
 
 fn concat(lua: &mut Stack<'_>) -> Fallible<i32> {
     let separator = lua.bytes_or(2, b"")?;
-    let length = need_length(lua)?;
+    let length = check_length(lua)?;
     let first = lua.integer_or(3, 1)? as i32;
     let last = lua.integer_or(4, length.into())? as i32;
     lua.push_built(|lua, out| {
@@ -116,7 +121,7 @@ fn concat(lua: &mut Stack<'_>) -> Fallible<i32> {
 }
 
 fn maxn(lua: &mut Stack<'_>) -> Fallible<i32> {
-    lua.need(1, LuaType::Table)?;
+    lua.check_type(1, LuaType::Table)?;
     let mut highest = 0.0;
     lua.push_nil();
     while lua.advance(1)? {
@@ -129,9 +134,9 @@ fn maxn(lua: &mut Stack<'_>) -> Fallible<i32> {
     Ok(1)
 }
 
-/// Lua's own sort does the work, so equal elements end in the same order as in Redis.
+/// Delegates to Lua's own sort, so that equal elements end up in the same order as in Redis.
 fn sort(lua: &mut Stack<'_>) -> Fallible<i32> {
-    need_length(lua)?;
+    check_length(lua)?;
     if lua.is_omitted(2) {
         lua.push_less_than();
         if lua.top() > 2 {
@@ -149,7 +154,8 @@ fn foreach(lua: &mut Stack<'_>) -> Fallible<i32> {
     Ok(DELEGATE)
 }
 
-/// The hook does not see a C function that a C function calls. We count such calls ourselves.
+/// Wraps a C callback so that its calls are charged as work. The instruction hook does not fire
+/// when one C function calls another.
 fn meter_callback(lua: &mut Stack<'_>) {
     if lua.is_native(2) {
         lua.push_copy(2);

@@ -1,12 +1,12 @@
-//! The room's promises, tested with a scripted host. The differential test compares the libraries
-//! with Redis's.
+//! Tests of the crate's guarantees, using a fake host. A separate differential test compares the
+//! libraries with those of Redis.
 
 use super::*;
 
 const MEMORY_MAX: usize = 8 << 20;
 const HASH_SEED: u64 = 1;
 
-/// `reply x` answers with the RESP in `x`, and any other command stops the run.
+/// A host that answers `reply x` with the RESP in `x`. Any other command stops the run.
 struct FakeHost {
     polls_left: usize,
     stopped: bool,
@@ -55,7 +55,7 @@ fn eval(source: &str) -> Result<String, Interrupted> {
     run(&mut Interpreter::new(MEMORY_MAX, HASH_SEED), source, usize::MAX)
 }
 
-/// The ways in which a script might catch the end of `f`.
+/// The ways in which a script might try to catch an interruption inside `f`.
 const CATCHERS: &[&str] = &[
     "f()",
     "return pcall(f)",
@@ -70,7 +70,7 @@ const CATCHERS: &[&str] = &[
 ];
 
 #[test]
-fn a_digest_is_read_in_any_case() {
+fn digest_parsing_ignores_case() {
     let sha = Sha::of(b"");
     assert_eq!(&sha.hex(), b"da39a3ee5e6b4b0d3255bfef95601890afd80709");
     assert_eq!(Sha::parse(&sha.hex().to_ascii_uppercase()), Some(sha));
@@ -101,7 +101,7 @@ fn every_reply_passes_through_a_script() {
 }
 
 #[test]
-fn the_end_of_a_run_cannot_be_caught() {
+fn interruption_cannot_be_caught() {
     let mut lua = Interpreter::new(1 << 18, HASH_SEED);
     for (body, polls, end) in [
         ("redis.pcall('elsewhere')", usize::MAX, Interrupted::Stopped),
@@ -118,7 +118,7 @@ fn the_end_of_a_run_cannot_be_caught() {
 }
 
 #[test]
-fn long_work_polls() {
+fn slow_operations_poll_the_host() {
     let sparse: String = (0..29).map(|power| format!("[{}] = 1,", 1 << power)).collect();
     for source in [
         "('a'):rep(99):find(('a*'):rep(30) .. 'b')",
@@ -171,9 +171,9 @@ fn garbage_is_collected_before_the_limit() {
     assert!(lua.used_memory() < 5 << 20);
 }
 
-/// A test's thread has a stack of 2 MiB.
+/// Relies on recursion fitting in a test thread's 2 MiB stack.
 #[test]
-fn hostile_scripts_get_an_answer() {
+fn hostile_scripts_reply_without_crashing() {
     for (body, part) in [
         ("return 1 + f()", "stack overflow"),
         ("('a'):gsub('a', f)", "C stack overflow"),
@@ -203,7 +203,7 @@ fn hostile_scripts_get_an_answer() {
 }
 
 #[test]
-fn no_table_within_reach_can_be_changed() {
+fn reachable_shared_tables_are_read_only() {
     let source = "
         local seen, count = {[KEYS] = true, [ARGV] = true}, 0
         local function visit(t)
@@ -220,7 +220,7 @@ fn no_table_within_reach_can_be_changed() {
 }
 
 #[test]
-fn a_repeated_run_does_the_same() {
+fn repeated_run_is_deterministic() {
     let source = "
         local seen = {math.random(1e9), cjson.encode(1/3), tostring({}), #KEYS,
             type(redis.call('reply', '$-1\\r\\n')), collectgarbage('setpause', 1)}
@@ -234,7 +234,7 @@ fn a_repeated_run_does_the_same() {
 }
 
 #[test]
-fn a_library_keeps_nothing_between_calls() {
+fn library_state_is_reset_between_calls() {
     let source = "#!lua name=counter
         local n = 0
         redis.register_function{function_name = 'F', flags = {'no-writes'}, description = 'd',
@@ -255,7 +255,7 @@ fn a_library_keeps_nothing_between_calls() {
 }
 
 #[test]
-fn a_long_text_is_compiled_only_while_there_is_time() {
+fn compiling_a_large_source_times_out() {
     let (mut lua, source) =
         (Interpreter::new(MEMORY_MAX, HASH_SEED), "do end ".repeat(10_000).into_bytes());
     assert!(
@@ -265,7 +265,7 @@ fn a_long_text_is_compiled_only_while_there_is_time() {
 }
 
 #[test]
-fn the_cache_is_bounded_and_takes_nothing_from_a_run() {
+fn cache_is_bounded_and_excluded_from_memory_limit() {
     let mut lua = Interpreter::new(1 << 18, HASH_SEED);
     for number in 0..5000 {
         assert_eq!(run(&mut lua, &format!("return {number}"), 9999), Ok(format!(":{number}\r\n")));
@@ -303,7 +303,7 @@ fn table_order(key: &str, count: usize, hash_seed: u64) -> String {
     order
 }
 
-/// All keys of each kind have the same hash in unpatched Lua.
+/// Key expressions whose values all have the same hash in unpatched Lua.
 const COLLIDING_KEYS: [&str; 2] = [
     "('x'):rep(125) .. ('%04d'):format(i) .. 'x'",
     "(struct.unpack('<d', struct.pack('<I4I4', 9999 - i, 2^30 + i)))",
@@ -335,7 +335,7 @@ fn strings_compare_by_their_bytes() {
     assert_eq!(eval(source).unwrap(), "_\r\n");
 }
 
-/// Runs a script with Lua's own libraries, so that no wrapper hides a fault of the C code.
+/// Runs a script with Lua's own libraries, so that no wrapper hides a bug in the C code.
 fn eval_without_sandbox(source: &str) -> String {
     stack::LuaState::new(HASH_SEED).enter(None, usize::MAX, |lua| {
         lua.open_libraries().unwrap();

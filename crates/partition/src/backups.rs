@@ -1,19 +1,21 @@
-//! A partition's part in a backup: [`quorate_store::tables`] has the copy, and here is when it is
-//! given up.
+//! The idle timeout of a partition's backup. The backup data itself is in
+//! [`quorate_store::tables`].
 
 use super::Partition;
-use quorate_batch::machine::Machine;
+use quorate_batch::machine::StateMachine;
 
-/// A copy that no client pulls from for so long is given up: the client that asked for it has gone.
-pub(crate) const BACKUP_PATIENCE_MS: u64 = 30_000;
+/// The time in ms without a read after which a backup is abandoned, because its client is presumed
+/// gone.
+pub(crate) const BACKUP_IDLE_TIMEOUT_MS: u64 = 30_000;
 
-impl<M: Machine> Partition<M> {
-    /// Gives a backup's copy up if no client pulls from it. Tells how many bytes it holds.
-    pub(crate) fn tend_backup(&mut self, mono: u64) -> usize {
+impl<M: StateMachine> Partition<M> {
+    /// Abandons the backup if its client has been idle for too long. Returns the number of bytes
+    /// that the backup retains.
+    pub(crate) fn check_backup_timeout(&mut self, mono: u64) -> usize {
         match self.replica.backup_was_pulled() {
             None => return 0,
             Some(true) => self.backup_pulled = mono,
-            Some(false) if mono.saturating_sub(self.backup_pulled) < BACKUP_PATIENCE_MS => {}
+            Some(false) if mono.saturating_sub(self.backup_pulled) < BACKUP_IDLE_TIMEOUT_MS => {}
             Some(false) => {
                 log::info!(target: "backup", "partition {}: nobody pulls the copy", self.id);
                 self.replica.abandon_backup();
@@ -22,7 +24,7 @@ impl<M: Machine> Partition<M> {
         self.replica.tables().backup_backlog()
     }
 
-    /// Gives a backup's copy up, if there is one.
+    /// Abandons the backup in progress, if any.
     pub(crate) fn abandon_backup(&mut self) {
         self.replica.abandon_backup();
     }

@@ -1,124 +1,128 @@
-//! The partitions placed on one arbiter, and the batches that wait there.
+//! The partitions of one worker thread, and the batches that wait on them.
 //!
-//! A batch runs in passes: prefetch the slots, the items, what collections hold; execute. The misses of
-//! a batch overlap instead of following one another, which is the largest single gain of the hot
-//! path. An operation on a contended key, or one that has to go through a log, leaves a hole in its
-//! batch's replies; the batch is answered once all holes are filled.
+//! A batch runs in passes: prefetch the hash slots, the items and the collection contents, then
+//! execute. Its cache misses thus overlap, which is the largest single gain on the hot path. An
+//! operation that must wait for a lock or for the log leaves a *hole* in the batch's replies. The
+//! batch is parked until all holes are filled.
 //!
-//! Once the mailbox is empty, [`Bucket::flush`] gives every partition that has something to do its
-//! turn: whatever arrived together is proposed together, logged together and sent together.
+//! Once the mailbox is empty, [`Bucket::flush`] runs a ready cycle for each partition with pending
+//! work. Requests that arrived together are therefore proposed, logged and sent together.
 
 pub mod anti_entropy;
-pub mod copies;
 mod failback;
 mod in_place;
 mod leadership;
 mod nodes;
 mod parking;
 pub mod quorum;
+pub mod replication;
 mod tombstones;
 
-use copies::Copies;
+use replication::EventualReplicas;
 
 pub use self::in_place::InPlace;
 pub use self::parking::Parked;
 
-use self::leadership::Wishes;
+use self::leadership::LeaderBalancer;
 use self::parking::{ParkedBatch, Parking};
-use crate::journal::{OpOutcome, OpWaiter, Turn};
-use crate::replica::ANSWERS_BYTES_KEPT;
-use crate::snapshots::{FromArchive, ToArchive};
-use crate::{Foresight, Neighbours, Partition, PartitionEffect, Took};
+use crate::proposals::{OpOutcome, OpWaiter, ReadyOutput};
+use crate::replica::REPLY_BYTES_RETAINED;
+use crate::snapshots::{FromSnapshotStore, ToSnapshotStore};
+use crate::{ExecuteStatus, Liveness, Partition, PartitionEffect, ReplySizeEstimator};
 use bytes::Bytes;
 use quorate_base::ids::Term;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId};
-use quorate_batch::machine::{Machine, too_long};
+use quorate_batch::machine::{StateMachine, too_long};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, OpHead, Replies};
 use quorate_cluster::topology::Topology;
 use quorate_consensus::{Fetch, Persist, ReplicaId};
 use quorate_store::collection::Thresholds;
-use quorate_store::news::KeyEvent;
+use quorate_store::events::KeyEvent;
 use quorate_store::tables::Access;
 use quorate_store::tables::{KeyHasher, Tables};
-use quorate_txn::patience::Patience;
-use quorate_txn::protocol::{Claim, Ticket, ToCoordinator, ToPartition};
+use quorate_txn::protocol::{LockRequest, Ticket, ToCoordinator, ToPartition};
+use quorate_txn::timeout_clock::TimeoutClock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Replies of one batch stop growing past this: the rest is executed when it is asked for again.
-/// Those of operations that wait for a log or a lock are foreseen.
+/// The reply size in bytes at which a batch stops; the remaining operations run when they are
+/// resubmitted. Operations that wait for the log or a lock count with their estimated reply size.
 pub(crate) const REPLY_BYTES_MAX: usize = 1 << 20;
 
-/// A batch whose operations go through more bytes than this is stopped like one with long replies:
-/// some ten milliseconds in which no other client is served.
-const EFFORT_MAX: usize = 1 << 24;
+/// The number of processed bytes at which a batch stops early. This corresponds to about ten
+/// milliseconds in which no other client is served.
+const BATCH_COST_MAX: usize = 1 << 24;
 
-/// A single reply that is longer is not given: it would fit no frame, and its end no offset.
+/// The maximum size of a single reply in bytes. A larger reply would overflow a frame and its end
+/// offset.
 pub(crate) const ONE_REPLY_BYTES_MAX: usize = 1 << 29;
 
-/// Steps of active expiry that a tick takes in each partition at most.
+/// The maximum number of active expiry steps per partition and tick.
 const EXPIRE_STEPS_MAX: usize = 16;
 
-/// Steps of it that are taken in addition, of all partitions together, while a client wants to hear of
-/// expired keys: some milliseconds.
-const EXPIRE_HEARD_STEPS_MAX: usize = 64;
+/// The limit on extra expiry steps per tick, shared by all partitions, while clients subscribe to
+/// keyspace events. These steps take a few milliseconds.
+const EXPIRE_SUBSCRIBED_STEPS_MAX: usize = 64;
 
-/// How often [`Bucket::tick`] is called in a second.
+/// The number of calls to [`Bucket::tick`] per second.
 const TICKS_A_SECOND: usize = 10;
 
-/// A step that removes at least so many items is followed by another one: as in Redis, the work
-/// grows with what there is to do, up to a bound.
+/// The number of removed items at which an expiry step is followed by another. As in Redis, the
+/// work scales with the number of expired keys, up to a limit.
 const EXPIRE_MORE: usize = 64;
 
-/// Steps of work on tables that a tick takes at most, each of some tens of microseconds.
+/// The limit on background table work per tick, in steps of a few tens of microseconds each.
 const WORK_STEPS_MAX: usize = 64;
 
-/// Messages of groups that are kept while theirs take no part yet.
-const TOLD_ASLEEP_MAX: usize = 4096;
+/// The maximum number of raft messages buffered while the raft groups are paused.
+const PAUSED_MESSAGES_MAX: usize = 4096;
 
-/// Turns that one flush gives, for each partition there is. A few do: a turn does all that it can.
-const TURNS_EACH_MAX: usize = 64;
+/// The maximum number of ready cycles per flush and partition. A few normally suffice, because each
+/// cycle does all available work.
+const READY_CYCLES_EACH_MAX: usize = 64;
 
-/// How a batch came out.
+/// The result of submitting a batch.
 #[derive(Debug)]
 pub enum Executed {
-    /// All of it, or a first part (as many operations as there are replies), is answered.
+    /// The batch, or a prefix with one operation per reply, has been executed.
     Done(Batch, Replies),
-    /// It waits; [`Outbox::completed`] will have it.
+    /// The batch is waiting. It will appear in [`Outbox::completed`].
     Parked(Parked),
 }
 
-/// What a Bucket wants done.
+/// The actions that a Bucket needs its caller to perform.
 #[derive(Debug, Default)]
 pub struct Outbox {
     /// Messages of the commit protocol.
     pub effects: Vec<PartitionEffect>,
-    /// Messages between the replicas of a partition.
+    /// Raft messages for replicas on other nodes.
     pub raft: Vec<(NodeId, PartitionId, Bytes)>,
-    /// What the node's log has to keep; [`Bucket::persisted`] says that it does.
+    /// Writes for the node's WAL. Report their completion with [`Bucket::persisted`].
     pub persists: Vec<(PartitionId, Persist)>,
-    /// What is to be read from the node's log; [`Bucket::fetched`] takes it.
+    /// Reads from the node's WAL. Deliver their results with [`Bucket::fetched`].
     pub fetches: Vec<(PartitionId, Fetch)>,
-    /// Batches that no longer wait.
+    /// Parked batches that have completed, with their replies.
     pub completed: Vec<(Parked, Batch, Replies)>,
-    /// The leader of a partition from now on, and its term.
+    /// The new leader and term of each partition whose leader has changed.
     pub leaders: Vec<(PartitionId, NodeId, Term)>,
-    /// What the node's archive of snapshots is asked; [`Bucket::archived`] takes its news.
-    pub archive: Vec<(PartitionId, ToArchive)>,
-    /// Durable snapshots hold everything up to these entries: the log need not.
+    /// Requests for the node's snapshot store. Deliver its replies with [`Bucket::on_snapshot_event`].
+    pub snapshot_requests: Vec<(PartitionId, ToSnapshotStore)>,
+    /// The index up to which a durable snapshot covers each partition's log. The WAL may discard
+    /// those entries.
     pub covered: Vec<(PartitionId, u64)>,
-    /// Partitions whose replica here can verify what it acknowledged from now on.
-    pub sound: Vec<PartitionId>,
-    /// Replicas of other nodes that have come into a group.
+    /// Partitions whose local replica has become verified: it is a voter and is not suspected of
+    /// data loss.
+    pub verified: Vec<PartitionId>,
+    /// The members of raft groups whose membership has changed.
     pub members: Vec<ReplicaId>,
-    /// What has happened to keys, those of each partition in their order.
+    /// Keyspace events, in order within each partition.
     pub events: Vec<KeyEvent>,
-    /// Why the node has to stop: what its log holds cannot be read.
+    /// The reason that the node must stop, if its log cannot be read.
     pub fatal: Option<String>,
 }
 
-/// What a Bucket counted since its start.
+/// A Bucket's counters since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BucketCounts {
     /// Operations executed.
@@ -127,68 +131,70 @@ pub struct BucketCounts {
     pub batches: u64,
     /// Operations that waited for a contended key.
     pub waits: u64,
-    /// Items removed because their time had come.
+    /// Items removed because they expired.
     pub expired: u64,
     /// Keys that reads found.
     pub hits: u64,
     /// Keys that reads did not find.
     pub misses: u64,
-    /// Writes of other copies that met some made here at the same time.
+    /// Writes from other replicas of an eventual table that were concurrent with local writes.
     pub conflicts: u64,
 }
 
 /// The state of one Bucket.
 #[derive(Debug)]
 pub struct Bucket<M> {
-    life: Incarnation,
-    /// Indexed by partition; `None` where the partition is placed elsewhere.
+    incarnation: Incarnation,
+    /// The partitions by index. `None` for partitions that are placed elsewhere.
     partitions: Vec<Option<Partition<M>>>,
-    neighbours: Neighbours,
+    liveness: Liveness,
     parking: Parking,
-    /// Operations that wait for a contended key: which, where, and until when, by its
-    /// patience.
+    /// Operations that wait for a lock, each with its partition and its deadline on the `timeout_clock`
+    /// clock.
     tickets: BTreeMap<Ticket, (OpWaiter, PartitionId, u64)>,
     next: u64,
     lock_wait_ms: u64,
-    patience: Patience,
-    copies: Copies,
+    timeout_clock: TimeoutClock,
+    copies: EventualReplicas,
     reply_bytes_max: usize,
-    /// Bytes that the node's tables may grow by. Operations that need more memory are refused where
-    /// there are none, and those that stretch a value by more.
+    /// The memory budget: the number of bytes by which the node's tables may grow. At zero,
+    /// operations that need memory are rejected. An operation that enlarges a value by more than
+    /// the budget is rejected too.
     room: usize,
-    /// Expired items are removed by themselves, not only when they are met.
+    /// Whether expired items are removed in the background, rather than only on access.
     expires_actively: bool,
-    /// Whether anyone wants to hear what happens to keys.
-    heard: bool,
-    /// Up to where collections are small.
+    /// Whether any client subscribes to keyspace events.
+    events_enabled: bool,
+    /// The size limits for the compact encodings of collections.
     thresholds: Thresholds,
     counts: BucketCounts,
-    /// Partitions that want a turn, each once.
+    /// Partitions that need a ready cycle, without duplicates.
     dirty: Vec<PartitionId>,
     is_dirty: Vec<bool>,
-    /// Taken out while it is filled, and boxed for that: it is large.
-    turn: Option<Box<Turn>>,
-    wishes: Wishes,
-    /// The log that a partition may write between two snapshots.
+    /// The reusable output of a ready cycle. It is large, so it is boxed to make moving it out
+    /// cheap.
+    ready_output: Option<Box<ReadyOutput>>,
+    balancer: LeaderBalancer,
+    /// The bytes of log that a partition may write between two snapshots.
     snapshot_after: u64,
     backup_bytes_max: usize,
-    orders: Vec<ToArchive>,
-    /// The generation of each other node's replicas, where it said one.
+    snapshot_requests: Vec<ToSnapshotStore>,
+    /// The latest replica generation that each other node has announced for each partition.
     generations: BTreeMap<(PartitionId, NodeId), u32>,
-    /// Partitions that take no part before the suspicion of their replica is settled.
+    /// Partitions that do not participate in raft, because their local replica may have lost data.
     suspects: BTreeSet<PartitionId>,
-    /// Partitions whose replica is suspect or does not vote yet.
-    unsound: BTreeSet<PartitionId>,
-    /// What the groups were told while they take no part.
-    asleep: Option<Vec<(PartitionId, Bytes)>>,
+    /// Partitions whose local replica may have lost data or is not a voter yet.
+    unverified: BTreeSet<PartitionId>,
+    /// The raft messages buffered while the groups are paused. `None` while they are running.
+    paused_messages: Option<Vec<(PartitionId, Bytes)>>,
 }
 
-impl<M: Machine> Bucket<M> {
-    /// A Bucket that owns the partitions `owned`, which have no other copies. Tickets are counted
-    /// from `first_ticket`, so that the Buckets of a node do not share any.
+impl<M: StateMachine> Bucket<M> {
+    /// Creates a Bucket with the unreplicated in-memory partitions `owned`. Tickets are numbered
+    /// from `first_ticket`, so that they are unique across the node's Buckets.
     pub fn new(
         node: NodeId,
-        life: Incarnation,
+        incarnation: Incarnation,
         topology: Arc<Topology>,
         owned: &[PartitionId],
         hasher: KeyHasher,
@@ -198,55 +204,55 @@ impl<M: Machine> Bucket<M> {
         let mut partitions: Vec<Option<Partition<M>>> =
             topology.placement().partitions().map(|_| None).collect();
         for &id in owned {
-            partitions[id.index()] = Some(Partition::new(id, node, life, hasher));
+            partitions[id.index()] = Some(Partition::new(id, node, incarnation, hasher));
         }
         Bucket {
-            life,
+            incarnation,
             is_dirty: vec![false; partitions.len()],
             partitions,
-            wishes: Wishes::new(topology.placement().clone()),
-            neighbours: Neighbours::new(topology),
+            balancer: LeaderBalancer::new(topology.placement().clone()),
+            liveness: Liveness::new(topology),
             parking: Parking::default(),
             tickets: BTreeMap::new(),
             next: first_ticket,
             lock_wait_ms,
-            patience: Patience::default(),
-            copies: Copies::default(),
+            timeout_clock: TimeoutClock::default(),
+            copies: EventualReplicas::default(),
             reply_bytes_max: REPLY_BYTES_MAX,
             room: usize::MAX,
             expires_actively: true,
-            heard: false,
+            events_enabled: false,
             thresholds: Thresholds::default(),
             counts: BucketCounts::default(),
             dirty: Vec::new(),
-            turn: None,
+            ready_output: None,
             snapshot_after: u64::MAX,
             backup_bytes_max: usize::MAX,
-            orders: Vec::new(),
+            snapshot_requests: Vec::new(),
             generations: BTreeMap::new(),
             suspects: BTreeSet::new(),
-            unsound: BTreeSet::new(),
-            asleep: None,
+            unverified: BTreeSet::new(),
+            paused_messages: None,
         }
     }
 
-    /// The partitions owned.
+    /// Returns the partitions in this Bucket.
     pub fn partitions(&self) -> impl Iterator<Item = &Partition<M>> {
         self.partitions.iter().flatten()
     }
 
-    /// One of the partitions.
+    /// Returns a partition, if it is in this Bucket.
     pub fn partition(&self, id: PartitionId) -> Option<&Partition<M>> {
         self.partitions.get(id.index())?.as_ref()
     }
 
-    /// One of the partitions, to be given a turn at the next [`Bucket::flush`].
+    /// Returns a partition mutably, and schedules it for the next [`Bucket::flush`].
     pub fn partition_mut(&mut self, id: PartitionId) -> Option<&mut Partition<M>> {
-        self.touch(id);
+        self.mark_dirty(id);
         self.partitions.get_mut(id.index())?.as_mut()
     }
 
-    /// What it counted.
+    /// Returns the Bucket's counters, including those of its tables.
     pub fn counts(&self) -> BucketCounts {
         let mut counts = self.counts;
         for tables in self.partitions().map(|partition| partition.replica().tables()) {
@@ -258,67 +264,73 @@ impl<M: Machine> Bucket<M> {
         counts
     }
 
-    /// By how many bytes the node's tables may grow from now on.
+    /// Sets the number of bytes by which the node's tables may grow.
     pub fn allow_growth(&mut self, room: usize) {
         self.room = room;
     }
 
-    /// Replies of one batch stop growing past this, in place of [`REPLY_BYTES_MAX`].
+    /// Sets the reply size in bytes at which a batch stops, overriding [`REPLY_BYTES_MAX`].
     pub fn reply_bytes_max(&mut self, bytes: usize) {
         self.reply_bytes_max = bytes;
     }
 
-    /// Whether anyone wants to hear from now on what happens to keys.
-    pub fn hear(&mut self, heard: bool) {
-        if heard != std::mem::replace(&mut self.heard, heard) {
-            self.partitions.iter_mut().flatten().for_each(|partition| partition.hear(heard));
+    /// Sets whether any client subscribes to keyspace events.
+    pub fn set_events_enabled(&mut self, heard: bool) {
+        if heard != std::mem::replace(&mut self.events_enabled, heard) {
+            self.partitions
+                .iter_mut()
+                .flatten()
+                .for_each(|partition| partition.set_events_enabled(heard));
         }
     }
 
-    /// Has all told that clients may have been answered, whether it is applied or not.
-    pub fn tell_prepared(&mut self) {
+    /// Emits notifications for prepared writes that are not applied yet, because their clients may
+    /// already have a reply.
+    pub fn notify_prepared_writes(&mut self) {
         for index in 0..self.partitions.len() {
             if let Some(partition) = &mut self.partitions[index] {
-                partition.tell_prepared();
-                if partition.wants_turn() {
-                    self.touch(PartitionId(index as u16));
+                partition.notify_prepared_writes();
+                if partition.has_ready() {
+                    self.mark_dirty(PartitionId(index as u16));
                 }
             }
         }
     }
 
-    /// Whether expired items are removed by themselves from now on.
+    /// Enables or disables the background removal of expired items.
     pub fn expire_actively(&mut self, active: bool) {
         self.expires_actively = active;
     }
 
-    /// Says up to where collections are small from now on.
+    /// Sets the size limits for the compact encodings of collections.
     pub fn set_thresholds(&mut self, thresholds: Thresholds) {
         self.thresholds = thresholds;
         let partitions = self.partitions.iter_mut().flatten();
         partitions.for_each(|partition| partition.replica.set_thresholds(thresholds));
     }
 
-    /// Whether memory is scarce: operations that need more of it are refused.
+    /// Returns whether the memory budget is exhausted. Operations that need memory are then
+    /// rejected.
     pub fn is_full(&self) -> bool {
         self.room == 0
     }
 
-    /// A partition is copied to a snapshot when its log has grown by so many bytes.
+    /// Sets the log growth in bytes after which a partition takes a snapshot.
     pub fn snapshot_after(&mut self, bytes: u64) {
         self.snapshot_after = bytes;
     }
 
-    /// How many bytes the copies of a backup may hold here.
+    /// Sets the maximum number of bytes that backups may retain in this Bucket.
     pub fn backup_bytes_max(&mut self, bytes: usize) {
         self.backup_bytes_max = bytes;
     }
 
-    /// Gives up copies of a backup that no client pulls from, or all of them if they hold too much:
-    /// the writes are faster than the client that pulls.
-    fn tend_backups(&mut self, now: Now) {
+    /// Abandons backups whose client is idle. Abandons all backups if they retain too much memory,
+    /// which happens when writes outpace the client.
+    fn check_backups(&mut self, now: Now) {
         let partitions = self.partitions.iter_mut().flatten();
-        let held: usize = partitions.map(|partition| partition.tend_backup(now.mono)).sum();
+        let held: usize =
+            partitions.map(|partition| partition.check_backup_timeout(now.mono)).sum();
         if held > self.backup_bytes_max {
             let max = self.backup_bytes_max;
             log::warn!(target: "backup", "the copies hold {held} bytes of {max}: given up");
@@ -326,19 +338,19 @@ impl<M: Machine> Bucket<M> {
         }
     }
 
-    /// Bytes of its tables.
+    /// Returns the memory usage of the Bucket's tables in bytes.
     pub fn bytes(&self) -> usize {
         self.partitions().map(|partition| partition.replica().tables().bytes()).sum()
     }
 
-    /// What it knows of the nodes.
-    pub fn neighbours(&self) -> &Neighbours {
-        &self.neighbours
+    /// Returns the Bucket's view of the other nodes.
+    pub fn liveness(&self) -> &Liveness {
+        &self.liveness
     }
 
-    /// Has a partition given a turn.
+    /// Schedules a partition for the next flush.
     #[inline]
-    fn touch(&mut self, id: PartitionId) {
+    fn mark_dirty(&mut self, id: PartitionId) {
         if let Some(dirty) = self.is_dirty.get_mut(id.index())
             && !std::mem::replace(dirty, true)
         {
@@ -346,7 +358,7 @@ impl<M: Machine> Bucket<M> {
         }
     }
 
-    /// Runs a batch. `replies` is a recycled buffer, empty.
+    /// Runs a batch. `replies` must be an empty buffer, which is reused for the result.
     pub fn execute(
         &mut self,
         batch: Batch,
@@ -360,39 +372,41 @@ impl<M: Machine> Bucket<M> {
         self.counts.batches += 1;
         let parked = self.parking.next();
         let mut holes = 0;
-        let (mut late, mut waits) = (0_usize, Foresight::default());
+        let (mut late, mut waits) = (0_usize, ReplySizeEstimator::default());
         let mut effort = 0_usize;
         for (index, op) in batch.iter().enumerate() {
-            let id = self.answers_for(op.head.partition);
+            let id = self.local_replica_for(op.head.partition);
             let waiter = OpWaiter { parked, index: index as u32 };
             match self.partitions.get_mut(id.index()) {
                 Some(Some(partition))
                     if self.room < usize::MAX
                         && M::grows(op.head.code)
                         && partition.is_led_here()
-                        && !is_room_for(&mut self.room, partition, &op) =>
+                        && !try_reserve_memory(&mut self.room, partition, &op) =>
                 {
-                    M::refuse(&Refusal::Full, &mut replies.bytes);
+                    M::refuse(&Refusal::OutOfMemory, &mut replies.bytes);
                 }
                 Some(Some(partition)) => {
-                    effort = effort.saturating_add(partition.effort(&op));
+                    effort = effort.saturating_add(partition.cost(&op));
                     let took = partition.execute(&op, now, waiter, &mut replies.bytes);
-                    let touched = partition.wants_turn();
+                    let touched = partition.has_ready();
                     match took {
-                        Took::Done => {}
-                        Took::Filed => {
+                        ExecuteStatus::Done => {}
+                        ExecuteStatus::Proposed => {
                             holes += 1;
-                            late = late.saturating_add(partition.foresee(&op, &mut waits));
+                            late =
+                                late.saturating_add(partition.estimate_reply_size(&op, &mut waits));
                         }
-                        Took::Blocked(claims) => {
+                        ExecuteStatus::Blocked(claims) => {
                             holes += 1;
-                            late = late.saturating_add(partition.foresee(&op, &mut waits));
+                            late =
+                                late.saturating_add(partition.estimate_reply_size(&op, &mut waits));
                             self.wait(waiter, id, claims, now, out);
                         }
-                        Took::NotLeader => replies.not_leader.push(waiter.index),
+                        ExecuteStatus::NotLeader => replies.not_leader.push(waiter.index),
                     }
                     if touched {
-                        self.touch(id);
+                        self.mark_dirty(id);
                     }
                 }
                 _ => replies.not_leader.push(waiter.index),
@@ -407,7 +421,7 @@ impl<M: Machine> Bucket<M> {
                 break;
             }
             replies.end();
-            if effort > EFFORT_MAX {
+            if effort > BATCH_COST_MAX {
                 break;
             }
         }
@@ -419,26 +433,26 @@ impl<M: Machine> Bucket<M> {
         Executed::Parked(parked)
     }
 
-    /// Has an operation wait at the lock manager. At once: what its batch asks of the same keys
-    /// next must find it waiting.
+    /// Queues an operation at the lock manager. This must happen immediately, so that later
+    /// operations of the batch on the same keys queue behind it.
     fn wait(
         &mut self,
         waiter: OpWaiter,
         id: PartitionId,
-        claims: Vec<Claim>,
+        claims: Vec<LockRequest>,
         now: Now,
         out: &mut Outbox,
     ) {
         self.counts.waits += 1;
         let ticket = Ticket(self.next());
-        let until = self.patience.look(now.mono).saturating_add(self.lock_wait_ms);
+        let until = self.timeout_clock.advance(now.mono).saturating_add(self.lock_wait_ms);
         self.tickets.insert(ticket, (waiter, id, until));
         if let Some(Some(partition)) = self.partitions.get_mut(id.index()) {
             partition.wait(ticket, claims, &mut out.effects);
         }
     }
 
-    /// Starts the loads of what the batches will touch.
+    /// Prefetches the memory that the batches will access.
     pub fn prefetch<'a>(&self, batches: impl Iterator<Item = &'a Batch> + Clone) {
         for batch in batches.clone() {
             self.each_keyed(batch, |tables, head| tables.prefetch_slot(head.table, head.hash));
@@ -448,7 +462,7 @@ impl<M: Machine> Bucket<M> {
         }
         for batch in batches {
             self.each_keyed(batch, |tables, head| {
-                if M::goes_through(head.code) {
+                if M::scans_values(head.code) {
                     tables.prefetch_value(head.table, head.hash);
                 }
             });
@@ -459,48 +473,50 @@ impl<M: Machine> Bucket<M> {
     fn each_keyed(&self, batch: &Batch, visit: impl Fn(&Tables, OpHead)) {
         for head in batch.heads().filter(|head| head.hash != 0) {
             if let Some(Some(partition)) =
-                self.partitions.get(self.answers_for(head.partition).index())
+                self.partitions.get(self.local_replica_for(head.partition).index())
             {
                 visit(partition.replica().tables(), head);
             }
         }
     }
 
-    /// Takes a message for one of the partitions.
+    /// Handles a commit protocol message for one of the partitions.
     pub fn handle(&mut self, to: PartitionId, message: ToPartition, now: Now, out: &mut Outbox) {
         let ticket = Ticket(self.next());
         if let Some(Some(partition)) = self.partitions.get_mut(to.index()) {
             if partition.is_led_here()
-                && let Some(txn) = partition.asks_too_much(&message)
+                && let Some(txn) = partition.exceeds_cost_limit(&message)
             {
                 out.effects
-                    .push(PartitionEffect::Coordinator(txn.node, ToCoordinator::TooMuch { txn }));
+                    .push(PartitionEffect::Coordinator(txn.node, ToCoordinator::CostLimit { txn }));
                 return;
             }
-            if let Some(answer) = partition.answer_futile(&message) {
+            if let Some(answer) = partition.fail_fast_reply(&message) {
                 return out.effects.push(answer);
             }
             if self.room < usize::MAX && partition.is_led_here() {
                 match partition.needs_memory(&message, self.room, now) {
-                    // Until it is measured, other operations do not have what it takes. One left is
-                    // not yet none.
+                    // Reserve the bytes until the next measurement. Leave at least 1, because 0
+                    // means that memory is full.
                     Ok(0) => {}
                     Ok(bytes) => self.room = (self.room - bytes).max(1),
                     Err(txn) => {
-                        let full = ToCoordinator::Full { txn };
+                        let full = ToCoordinator::OutOfMemory { txn };
                         out.effects.push(PartitionEffect::Coordinator(txn.node, full));
                         return;
                     }
                 }
             }
-            partition.handle(message, ticket, now, &self.neighbours, &mut out.effects);
-            self.touch(to);
+            partition.handle(message, ticket, now, &self.liveness, &mut out.effects);
+            self.mark_dirty(to);
         }
     }
 
-    /// The same of a node that has been out of touch. It may have told a client that an outcome is
-    /// unknown, and no vote may commit that transaction behind the client's next read.
-    /// While there is `time_left`, though too little for a queue, a prepare of free keys is taken.
+    /// Handles a message that may have been delayed, from a node that has been out of contact.
+    ///
+    /// That node may have reported an unknown outcome to its client, and no vote may commit the
+    /// transaction after the client's next read. A voter's prepare is therefore accepted only if
+    /// there is `time_left` and it need not queue for locks.
     pub fn handle_late(
         &mut self,
         to: PartitionId,
@@ -519,15 +535,15 @@ impl<M: Machine> Bucket<M> {
         }
     }
 
-    /// Takes a message of a partition's group from another node.
+    /// Handles a raft message from another node.
     ///
     /// # Errors
-    /// In words, when it is no such message: the sender is not what it should be.
+    /// Returns a description if the message is invalid, which indicates a faulty sender.
     pub fn raft(&mut self, to: PartitionId, message: &Bytes, now: Now) -> Result<(), String> {
-        if let Some(told) = &mut self.asleep {
-            // What does not fit is said again.
-            if told.len() < TOLD_ASLEEP_MAX {
-                told.push((to, message.clone()));
+        if let Some(buffered) = &mut self.paused_messages {
+            // Raft resends any message that is dropped here.
+            if buffered.len() < PAUSED_MESSAGES_MAX {
+                buffered.push((to, message.clone()));
             }
             return Ok(());
         }
@@ -537,24 +553,25 @@ impl<M: Machine> Bucket<M> {
         let Some(Some(partition)) = self.partitions.get_mut(to.index()) else { return Ok(()) };
         let Some(journal) = partition.journal_mut() else { return Ok(()) };
         journal.group_mut().step(message, now)?;
-        // Most answers to heartbeats change nothing but what the leader knows of the follower.
-        if partition.is_stirred() {
-            self.touch(to);
+        // Most heartbeat responses only update the leader's record of the follower, and need no
+        // ready cycle.
+        if partition.can_make_progress() {
+            self.mark_dirty(to);
         }
         Ok(())
     }
 
-    /// The log keeps what a partition's group asked it to, up to this number.
+    /// Notifies a partition's raft group that its WAL writes up to `number` are persisted.
     pub fn persisted(&mut self, id: PartitionId, number: u64) {
         if let Some(Some(partition)) = self.partitions.get_mut(id.index())
             && let Some(journal) = partition.journal_mut()
         {
             journal.group_mut().persisted(number);
-            self.touch(id);
+            self.mark_dirty(id);
         }
     }
 
-    /// Takes the entries that the log has read for a partition's follower.
+    /// Delivers the entries that were read from the WAL for a lagging follower.
     pub fn fetched(
         &mut self,
         id: PartitionId,
@@ -569,25 +586,31 @@ impl<M: Machine> Bucket<M> {
         }
     }
 
-    /// Has a snapshot of a partition made, however little it is due.
+    /// Requests a snapshot of a partition, even if none is due.
     pub fn snapshot(&mut self, id: PartitionId, out: &mut Outbox) {
         if let Some(Some(partition)) = self.partitions.get_mut(id.index()) {
-            partition.ask_for_snapshot(&mut self.orders);
-            out.archive.extend(self.orders.drain(..).map(|order| (id, order)));
+            partition.request_snapshot(&mut self.snapshot_requests);
+            out.snapshot_requests.extend(self.snapshot_requests.drain(..).map(|order| (id, order)));
         }
     }
 
-    /// Takes news of the node's archive for a partition.
-    pub fn archived(&mut self, id: PartitionId, news: FromArchive<M>, now: Now, out: &mut Outbox) {
+    /// Handles an event from the node's snapshot store for a partition.
+    pub fn on_snapshot_event(
+        &mut self,
+        id: PartitionId,
+        event: FromSnapshotStore<M>,
+        now: Now,
+        out: &mut Outbox,
+    ) {
         if let Some(Some(partition)) = self.partitions.get_mut(id.index()) {
-            let covered = partition.archived(news, now, &mut self.orders);
-            out.archive.extend(self.orders.drain(..).map(|order| (id, order)));
+            let covered = partition.on_snapshot_event(event, now, &mut self.snapshot_requests);
+            out.snapshot_requests.extend(self.snapshot_requests.drain(..).map(|order| (id, order)));
             out.covered.extend(covered.map(|index| (id, index)));
-            self.touch(id);
+            self.mark_dirty(id);
         }
     }
 
-    /// The lock manager grants a request.
+    /// Resumes a request that the lock manager has granted.
     pub fn granted(&mut self, id: PartitionId, ticket: Ticket, now: Now, out: &mut Outbox) {
         let Some(Some(partition)) = self.partitions.get_mut(id.index()) else { return };
         let mut reply = Vec::new();
@@ -601,16 +624,16 @@ impl<M: Machine> Bucket<M> {
             }
             _ => drop(partition.granted(ticket, None, now, &mut reply, &mut out.effects)),
         }
-        self.touch(id);
-        if let (Some((waiter, ..)), Some(Took::Done)) = (known, took) {
+        self.mark_dirty(id);
+        if let (Some((waiter, ..)), Some(ExecuteStatus::Done)) = (known, took) {
             self.fill(waiter, &reply, out);
         }
     }
 
-    /// Gives every partition that has something to do its turn, until none has, or others have to be
-    /// heard first: what is left goes on with the next flush.
+    /// Runs ready cycles until no partition has pending work. The number of cycles is limited so
+    /// that other messages are not starved; remaining work continues in the next flush.
     pub fn flush(&mut self, now: Now, out: &mut Outbox) {
-        for _ in 0..TURNS_EACH_MAX * self.partitions.len() {
+        for _ in 0..READY_CYCLES_EACH_MAX * self.partitions.len() {
             let Some(id) = self.dirty.pop() else { return };
             self.is_dirty[id.index()] = false;
             let Some(Some(partition)) = self.partitions.get_mut(id.index()) else { continue };
@@ -619,54 +642,55 @@ impl<M: Machine> Bucket<M> {
                 partition.take_events(&mut out.events);
                 continue;
             }
-            let mut turn = self.turn.take().unwrap_or_default();
-            if let Err(why) = partition.turn(now, &mut out.effects, &mut turn) {
+            let mut turn = self.ready_output.take().unwrap_or_default();
+            if let Err(why) = partition.handle_ready(now, &mut out.effects, &mut turn) {
                 out.fatal = Some(why);
                 return;
             }
             partition.wake(now, &mut out.effects);
             partition.take_events(&mut out.events);
-            if partition.wants_turn() {
-                self.touch(id);
+            if partition.has_ready() {
+                self.mark_dirty(id);
             }
             self.finish(id, &mut turn, out);
-            self.turn = Some(turn);
+            self.ready_output = Some(turn);
         }
     }
 
-    /// Whether the next flush proposes anything.
+    /// Returns whether the next flush will propose any mutation.
     pub fn has_open_entry(&self) -> bool {
         let mut journals = self.dirty.iter().filter_map(|id| self.partition(*id)?.journal());
         journals.any(|journal| journal.has_open_entry())
     }
 
-    /// Passes on what a turn brought.
-    fn finish(&mut self, id: PartitionId, turn: &mut Turn, out: &mut Outbox) {
-        turn.messages.retain(|message| self.lives(id, message.to));
-        turn.orders.retain(|order| match order {
-            ToArchive::Send(outgoing) => self.lives(id, outgoing.to),
+    /// Moves the output of a ready cycle to the outbox, and delivers the results of completed
+    /// operations.
+    fn finish(&mut self, id: PartitionId, turn: &mut ReadyOutput, out: &mut Outbox) {
+        turn.messages.retain(|message| self.is_current_replica(id, message.to));
+        turn.snapshot_requests.retain(|order| match order {
+            ToSnapshotStore::Send(outgoing) => self.is_current_replica(id, outgoing.to),
             _ => true,
         });
         out.raft
             .extend(turn.messages.drain(..).map(|message| (message.to.node(), id, message.bytes)));
         out.persists.extend(turn.persists.drain(..).map(|persist| (id, persist)));
         out.fetches.extend(turn.fetches.drain(..).map(|fetch| (id, fetch)));
-        out.archive.extend(turn.orders.drain(..).map(|order| (id, order)));
+        out.snapshot_requests.extend(turn.snapshot_requests.drain(..).map(|order| (id, order)));
         let outcomes = std::mem::take(&mut turn.outcomes);
         for &(waiter, outcome) in &outcomes {
             match outcome {
                 OpOutcome::Replied(reply) => {
                     self.fill(waiter, turn.replies.get(reply as usize), out)
                 }
-                OpOutcome::Left => self.leave(waiter, out),
-                OpOutcome::NotLeader => self.turn_away(waiter, out),
-                OpOutcome::Deposed => self.refuse(waiter, &Refusal::Deposed(id), out),
+                OpOutcome::Skipped => self.skip_read(waiter, out),
+                OpOutcome::NotLeader => self.redirect_in_order(waiter, out),
+                OpOutcome::LeadershipLost => self.refuse(waiter, &Refusal::LeadershipLost(id), out),
                 OpOutcome::Unknown => {
                     let waiting = self.parking.get_mut(waiter.parked);
                     let head = waiting.map(|waiting| waiting.batch.head(waiter.index as usize));
                     let reads = head.is_some_and(|head| M::access(head.code) == Access::Read);
                     let refusal = match reads {
-                        true => Refusal::Deposed(id),
+                        true => Refusal::LeadershipLost(id),
                         false => Refusal::Unknown(id),
                     };
                     self.refuse(waiter, &refusal, out);
@@ -676,22 +700,25 @@ impl<M: Machine> Bucket<M> {
         turn.outcomes = outcomes;
         turn.outcomes.clear();
         turn.replies.clear();
-        turn.replies.bytes.shrink_to(ANSWERS_BYTES_KEPT);
-        match turn.office.take() {
+        turn.replies.bytes.shrink_to(REPLY_BYTES_RETAINED);
+        match turn.leadership_change.take() {
             Some(true) => {
-                let lives: Vec<_> = self.neighbours.lives.iter().map(|(n, l)| (*n, *l)).collect();
+                let lives: Vec<_> =
+                    self.liveness.incarnations.iter().map(|(n, l)| (*n, *l)).collect();
                 if let Some(Some(partition)) = self.partitions.get_mut(id.index()) {
-                    lives.iter().for_each(|(node, life)| partition.coordinator_began(*node, *life));
-                    for node in &self.neighbours.suspected {
-                        partition.clients_suspected(*node, true);
+                    lives
+                        .iter()
+                        .for_each(|(node, life)| partition.record_incarnation(*node, *life));
+                    for node in &self.liveness.suspected {
+                        partition.set_waiters_suspected(*node, true);
                     }
                 }
-                self.touch(id);
+                self.mark_dirty(id);
             }
             Some(false) => {
                 let here = self.tickets.extract_if(.., |_, (_, at, _)| *at == id);
                 let waiters: Vec<OpWaiter> = here.map(|(_, (waiter, ..))| waiter).collect();
-                waiters.into_iter().for_each(|waiter| self.turn_away(waiter, out));
+                waiters.into_iter().for_each(|waiter| self.redirect_in_order(waiter, out));
             }
             None => {}
         }
@@ -701,12 +728,13 @@ impl<M: Machine> Bucket<M> {
         }
     }
 
-    /// A step of the groups' clocks: elections and heartbeats. To be called often, at any pace.
-    pub fn beat(&mut self, now: Now) {
-        if self.asleep.is_some() {
+    /// Advances the raft timers for elections and heartbeats. Call this frequently; the interval
+    /// need not be regular.
+    pub fn tick_raft(&mut self, now: Now) {
+        if self.paused_messages.is_some() {
             return;
         }
-        self.succeed(now);
+        self.campaign_if_leaderless(now);
         for index in 0..self.partitions.len() {
             if self.suspects.contains(&PartitionId(index as u16)) {
                 continue;
@@ -714,47 +742,50 @@ impl<M: Machine> Bucket<M> {
             let Some(partition) = &mut self.partitions[index] else { continue };
             let Some(journal) = partition.journal_mut() else { continue };
             let ticked = journal.group_mut().tick(now);
-            let has_marks = journal.age_marks();
-            // A deposed leader's entries grow old by themselves.
+            let has_marks = journal.tick_markers();
+            // A deposed leader needs ready cycles to time out its pending entries.
             if has_marks
                 || ticked && journal.group().has_output()
-                || !journal.leads() && !journal.is_calm()
+                || !journal.leads() && !journal.is_idle()
             {
-                self.touch(PartitionId(index as u16));
+                self.mark_dirty(PartitionId(index as u16));
             }
         }
     }
 
-    /// Regular upkeep: repeats what is unanswered, and gives up operations that waited too long.
+    /// Runs periodic maintenance, including retries, snapshots, expiry and the timeouts of lock
+    /// waits.
     pub fn tick(&mut self, now: Now, out: &mut Outbox) {
         for index in 0..self.partitions.len() {
             let Some(partition) = &mut self.partitions[index] else { continue };
-            partition.tick(now, &self.neighbours, &mut out.effects);
-            // One that was made of a snapshot begins without them.
+            partition.tick(now, &self.liveness, &mut out.effects);
+            // A replica that was restored from a snapshot starts without these settings.
             partition.replica.set_thresholds(self.thresholds);
-            partition.hear(self.heard);
+            partition.set_events_enabled(self.events_enabled);
             let id = partition.id();
             let of_it = (id, NodeId(0))..=(id, NodeId(u16::MAX));
             let generations = self.generations.range(of_it);
             partition.replace_members(generations.map(|((_, node), number)| (*node, *number)));
             if partition.snapshot_is_due(self.snapshot_after, now.mono, self.room == 0) {
-                partition.ask_for_snapshot(&mut self.orders);
-                let orders = self.orders.drain(..);
-                out.archive.extend(orders.map(|order| (PartitionId(index as u16), order)));
+                partition.request_snapshot(&mut self.snapshot_requests);
+                let orders = self.snapshot_requests.drain(..);
+                out.snapshot_requests
+                    .extend(orders.map(|order| (PartitionId(index as u16), order)));
             }
         }
-        self.tend_backups(now);
+        self.check_backups(now);
         self.verify(out);
-        self.drift_back(now);
+        self.transfer_to_preferred(now);
         self.expire(now);
-        self.work_off();
-        // Not all of them: a thousand partitions at rest would have ten thousand turns a second.
+        self.run_background_work();
+        // Schedule only partitions with work: a thousand idle partitions would otherwise run ten
+        // thousand cycles per second.
         for index in 0..self.partitions.len() {
-            if self.partitions[index].as_ref().is_some_and(Partition::wants_turn) {
-                self.touch(PartitionId(index as u16));
+            if self.partitions[index].as_ref().is_some_and(Partition::has_ready) {
+                self.mark_dirty(PartitionId(index as u16));
             }
         }
-        let waited = self.patience.look(now.mono);
+        let waited = self.timeout_clock.advance(now.mono);
         let late = |(ticket, (_, _, until)): (&Ticket, &(OpWaiter, PartitionId, u64))| {
             (*until <= waited).then_some(*ticket)
         };
@@ -768,20 +799,20 @@ impl<M: Machine> Bucket<M> {
         }
     }
 
-    /// Goes on with what tables do in steps, a little of each partition in turn.
-    fn work_off(&mut self) {
+    /// Runs incremental background work on the tables, visiting the partitions round-robin.
+    fn run_background_work(&mut self) {
         let mut busy: Vec<&mut Partition<M>> = self.partitions.iter_mut().flatten().collect();
         let mut steps = 0;
         while steps < WORK_STEPS_MAX && !busy.is_empty() {
             busy.retain_mut(|partition| {
                 steps += 1;
-                partition.work_off()
+                partition.run_background_step()
             });
         }
     }
 
-    /// A cycle of active expiry. The steps go round the partitions, so that none waits for the
-    /// others' backlog.
+    /// Runs one cycle of active expiry. The partitions are visited round-robin, so that a backlog
+    /// in one does not delay the others.
     fn expire(&mut self, now: Now) {
         if !self.expires_actively {
             return;
@@ -795,10 +826,11 @@ impl<M: Machine> Bucket<M> {
                 break;
             }
         }
-        if self.heard {
-            // Whoever listens is to hear of it when a key expires: all are looked at every second, as
-            // far as that is no great work.
-            let most = EXPIRE_HEARD_STEPS_MAX / self.partitions.iter().flatten().count().max(1);
+        if self.events_enabled {
+            // Subscribers expect prompt expiry events, so scan all keys once per second, within the
+            // step limit.
+            let most =
+                EXPIRE_SUBSCRIBED_STEPS_MAX / self.partitions.iter().flatten().count().max(1);
             for partition in self.partitions.iter_mut().flatten() {
                 for _ in 0..partition.expiry_round().div_ceil(TICKS_A_SECOND).min(most.max(1)) {
                     partition.expire_some(now);
@@ -807,11 +839,11 @@ impl<M: Machine> Bucket<M> {
         }
     }
 
-    /// Whether nothing waits and nothing is locked.
-    pub fn is_at_rest(&self) -> bool {
+    /// Returns whether no request is waiting and no key is locked.
+    pub fn is_idle(&self) -> bool {
         self.parking.is_empty()
             && self.tickets.is_empty()
-            && self.partitions().all(Partition::is_at_rest)
+            && self.partitions().all(Partition::is_idle)
     }
 
     fn next(&mut self) -> u64 {
@@ -819,21 +851,26 @@ impl<M: Machine> Bucket<M> {
         self.next
     }
 
-    /// The life of the node it runs on.
-    pub fn life(&self) -> Incarnation {
-        self.life
+    /// Returns the incarnation of the local node.
+    pub fn incarnation(&self) -> Incarnation {
+        self.incarnation
     }
 }
 
-/// Whether there is room for what the operation asks for; takes it if so. What operations add that
-/// ask for no more than their own bytes is measured, ten times a second.
-fn is_room_for<M: Machine>(room: &mut usize, partition: &Partition<M>, op: &Op<'_>) -> bool {
-    if *room > 0 && M::stretches(op) > 0 {
+/// Returns whether the memory budget allows an operation, and reserves its growth if so. Operations
+/// that add no more than their own arguments reserve nothing; memory usage is measured ten times
+/// per second.
+fn try_reserve_memory<M: StateMachine>(
+    room: &mut usize,
+    partition: &Partition<M>,
+    op: &Op<'_>,
+) -> bool {
+    if *room > 0 && M::max_growth(op) > 0 {
         let growth = partition.growth(op);
         if growth > *room {
             return false;
         }
-        // One left is not yet none.
+        // Leave at least 1, because 0 means that memory is full.
         *room = (*room - growth).max(1);
     }
     *room > 0

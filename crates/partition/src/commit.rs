@@ -1,38 +1,39 @@
-//! The participant's and the primary's side of the commit protocol: what each message means, what is
-//! proposed for it, and what follows once that is applied.
+//! The commit protocol for participants and primaries: message dispatch, proposals, and the actions
+//! that follow an applied proposal.
 
 mod exchange;
+mod interactive;
 mod outcomes;
 mod polls;
 mod sent_replies;
-mod showing;
-mod upkeep;
+mod timeouts;
 mod votes;
 
 pub(super) use self::exchange::VoteExchange;
 pub(super) use self::sent_replies::SentReplies;
 
-use super::{Neighbours, Partition, PartitionEffect};
-use crate::journal::Completion;
+use super::{Liveness, Partition, PartitionEffect};
+use crate::proposals::Completion;
 use crate::replica::{Applied, Mutation};
 use quorate_base::ids::Term;
 use quorate_base::ids::{Now, TxnId};
-use quorate_base::rules::{Rule, kept};
-use quorate_batch::machine::Machine;
-use quorate_consensus::Confirmation;
-use quorate_txn::protocol::{Decide, Knowledge, Lock, Prepare, Ticket, ToPartition, Verdict};
+use quorate_base::rules::{Rule, enabled};
+use quorate_batch::machine::StateMachine;
+use quorate_consensus::ReadIndexTicket;
+use quorate_txn::protocol::{Decide, Decision, Lock, Prepare, Ticket, ToPartition, TxnStatus};
 
-/// What waits until the mutations proposed before it are applied, or for a lease.
+/// A request that waits for earlier proposals to be applied, or for confirmation of leadership.
 #[derive(Debug)]
 pub(super) enum Deferred {
-    /// A `Lock` whose keys are locked: reads and images show what was proposed before them.
+    /// A `Lock` that holds its locks. Its reads and key snapshots must reflect the given number of
+    /// proposed mutations.
     Grant(Box<Lock>, u64),
-    /// A `Prepare` whose keys are locked: whether its watched keys have changed shows then, and how
-    /// large the values of a bundle are.
+    /// A `Prepare` that holds its locks. Its watched keys can be checked, and the values of a
+    /// transaction batch measured, once the given number of mutations is applied.
     Prepare(Box<Prepare>, u64),
-    /// Unlogged locks count as held only at a leader that certainly still leads: under a lease, or
-    /// once a majority has confirmed it after it was asked.
-    Confirm(TxnId, Term, Confirmation),
+    /// A check that unlogged locks are still held. Only a confirmed leader may answer it: one that
+    /// has a lease, or that a quorum has confirmed after the check arrived.
+    Confirm(TxnId, Term, ReadIndexTicket),
 }
 
 impl Deferred {
@@ -45,60 +46,62 @@ impl Deferred {
     }
 }
 
-impl<M: Machine> Partition<M> {
-    /// Takes one message. `ticket` is used up if the request has to wait.
+impl<M: StateMachine> Partition<M> {
+    /// Handles one commit protocol message. `ticket` is consumed if the request has to wait for
+    /// locks.
     pub fn handle(
         &mut self,
         message: ToPartition,
         ticket: Ticket,
         now: Now,
-        neighbours: &Neighbours,
+        neighbours: &Liveness,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        if !self.is_led_here() && !matches!(message, ToPartition::Refer(_)) {
-            return self.turn_away(&message, effects);
+        if !self.is_led_here() && !matches!(message, ToPartition::FollowerRead(_)) {
+            return self.reject_not_leader(&message, effects);
         }
         let begins = match &message {
             ToPartition::Lock(lock) => Some(lock.txn),
             ToPartition::Prepare(prepare) => Some(prepare.txn),
             _ => None,
         };
-        // Had it come before the suspicion, its locks would have been given up.
+        // Reject requests from a suspected node. Had they arrived before the suspicion, their locks
+        // would have been released.
         if let Some(txn) = begins.filter(|txn| neighbours.suspected.contains(&txn.node)) {
             return self.refuse(txn, effects);
         }
         match message {
             ToPartition::Lock(lock) => self.on_lock(lock, ticket, now, effects),
             ToPartition::Extend(lock, term) => self.on_extend((lock, term), ticket, now, effects),
-            ToPartition::Refer(referral) => self.referrals.push((*referral, now.mono)),
+            ToPartition::FollowerRead(referral) => self.follower_reads.push((*referral, now.mono)),
             ToPartition::Busy { txn } => self.on_busy(txn),
             ToPartition::Prepare(prepare) => self.on_prepare(prepare, ticket, now, effects),
             ToPartition::Decide(decide) => self.on_decide(decide, now, effects),
             ToPartition::Confirm { txn, term } => self.on_confirm(txn, term, now, effects),
-            ToPartition::Poll { txn, asker } => self.on_poll(txn, asker, now, effects),
-            ToPartition::Polled { txn, from, knowledge } => {
-                self.on_polled(txn, from, knowledge, now, effects)
+            ToPartition::Poll { txn, requester } => self.on_poll(txn, requester, now, effects),
+            ToPartition::Polled { txn, from, status } => {
+                self.on_polled(txn, from, status, now, effects)
             }
-            ToPartition::Resolve { txn, asker, primary_life } => {
-                self.on_resolve(txn, asker, primary_life, now, effects);
+            ToPartition::Resolve { txn, requester, primary_incarnation } => {
+                self.on_resolve(txn, requester, primary_incarnation, now, effects);
             }
             ToPartition::Lost { txn } => {
                 if self.replica.intents().contains_key(&txn) {
-                    self.inquire(txn, neighbours, effects);
+                    self.query_status(txn, neighbours, effects);
                 }
             }
-            ToPartition::Inquire { txn, asker } => {
-                self.on_inquire(txn, asker, now, neighbours, effects);
+            ToPartition::QueryStatus { txn, requester } => {
+                self.on_inquire(txn, requester, now, neighbours, effects);
             }
-            ToPartition::Knows { txn, from, knowledge } => {
-                self.on_known(txn, Some(from), knowledge, now, neighbours, effects);
+            ToPartition::Status { txn, from, status } => {
+                self.on_status(txn, Some(from), status, now, neighbours, effects);
             }
-            ToPartition::CoordinatorKnows { txn, knowledge } => {
+            ToPartition::CoordinatorStatus { txn, status } => {
                 let unlogged = self.held.get(&txn).is_some_and(|held| held.unlogged.is_some());
-                if unlogged && knowledge != Knowledge::Undecided {
+                if unlogged && status != TxnStatus::Undecided {
                     self.release(txn, effects);
                 }
-                self.on_known(txn, None, knowledge, now, neighbours, effects);
+                self.on_status(txn, None, status, now, neighbours, effects);
             }
             ToPartition::Applied { floors, txns, from } => {
                 self.on_applied(floors, txns, from, now, effects)
@@ -107,8 +110,9 @@ impl<M: Machine> Partition<M> {
         }
     }
 
-    /// Answers what was meant for the leader. Participants and primaries ask again by themselves.
-    fn turn_away(&self, message: &ToPartition, effects: &mut Vec<PartitionEffect>) {
+    /// Rejects a message that was meant for the leader. Only Coordinators get a reply; participants
+    /// and primaries retry on their own.
+    fn reject_not_leader(&self, message: &ToPartition, effects: &mut Vec<PartitionEffect>) {
         match message {
             ToPartition::Lock(lock) | ToPartition::Extend(lock, _) => {
                 self.refuse(lock.txn, effects)
@@ -118,16 +122,20 @@ impl<M: Machine> Partition<M> {
             | ToPartition::Decide(Decide { txn, deciding: true, .. }) => {
                 self.refuse(*txn, effects);
             }
-            // This node may have logged the prepare while it led.
-            ToPartition::Poll { txn, asker: None } => match kept(Rule::RefusalsAnswerThePrepare) {
-                true => self.pending(*txn, effects),
-                false => self.refuse(*txn, effects),
-            },
+            // This node may have logged the prepare while it was leader, so it must not report a
+            // rejection.
+            ToPartition::Poll { txn, requester: None } => {
+                match enabled(Rule::RefusalsAnswerThePrepare) {
+                    true => self.send_pending(*txn, effects),
+                    false => self.refuse(*txn, effects),
+                }
+            }
             _ => {}
         }
     }
 
-    /// Goes on at once, or once everything proposed so far is applied.
+    /// Continues a request once all current proposals are applied, or immediately if they already
+    /// are.
     fn when_applied<T>(
         &mut self,
         defer: fn(T, u64) -> Deferred,
@@ -137,14 +145,14 @@ impl<M: Machine> Partition<M> {
     ) {
         let fence = self.journal.as_ref().map_or(0, |journal| journal.proposed());
         let deferred = defer(what, fence);
-        match self.journal.as_ref().is_some_and(|journal| !journal.has_settled(fence)) {
-            true if kept(Rule::GrantsWaitForProposed) => self.deferred.push(deferred),
+        match self.journal.as_ref().is_some_and(|journal| !journal.has_resolved(fence)) {
+            true if enabled(Rule::GrantsWaitForProposed) => self.deferred.push(deferred),
             _ => self.proceed(deferred, now, effects),
         }
     }
 
     fn proceed(&mut self, deferred: Deferred, now: Now, effects: &mut Vec<PartitionEffect>) {
-        // The transaction may have been given up while it waited.
+        // The transaction may have been aborted while it waited.
         match deferred {
             Deferred::Grant(lock, _) => {
                 let held = self.held.get(&lock.txn);
@@ -161,7 +169,7 @@ impl<M: Machine> Partition<M> {
         }
     }
 
-    /// Goes on with what waited, as far as it may.
+    /// Resumes the deferred requests that are now ready.
     pub(super) fn run_deferred(&mut self, now: Now, effects: &mut Vec<PartitionEffect>) {
         if self.deferred.is_empty() {
             return;
@@ -169,7 +177,7 @@ impl<M: Machine> Partition<M> {
         for deferred in std::mem::take(&mut self.deferred) {
             let ready = self.journal.as_mut().is_none_or(|journal| match &deferred {
                 Deferred::Grant(_, fence) | Deferred::Prepare(_, fence) => {
-                    journal.has_settled(*fence)
+                    journal.has_resolved(*fence)
                 }
                 Deferred::Confirm(_, _, asked) => journal.is_confirmed(*asked),
             });
@@ -180,7 +188,8 @@ impl<M: Machine> Partition<M> {
         }
     }
 
-    /// Changes the replica by way of its log, if it has one; `after` follows once it is applied.
+    /// Proposes a mutation, or applies it immediately in an in-memory partition. `completion` runs
+    /// after the mutation is applied.
     pub(super) fn propose(
         &mut self,
         mutation: Mutation<'_>,
@@ -197,15 +206,15 @@ impl<M: Machine> Partition<M> {
                 journal.propose(mutation, completion);
             }
             None => {
-                let stamp = self.stamp(now);
+                let stamp = self.timestamp(now);
                 let applied = self.replica.apply(mutation, stamp, &mut Vec::new());
-                self.settle(completion, applied, effects);
+                self.run_completion(completion, applied, effects);
             }
         }
     }
 
-    /// Whether a mutation is a step of a transaction that is to survive power. A transaction that
-    /// is not known here may be one.
+    /// Returns whether a mutation belongs to a transaction that must survive a power failure. A
+    /// decision on an unknown transaction is assumed to.
     fn must_sync(&self, mutation: &Mutation<'_>) -> bool {
         match mutation {
             Mutation::Prepare(prepare, _) => prepare.synced,
@@ -216,15 +225,15 @@ impl<M: Machine> Partition<M> {
         }
     }
 
-    /// Does what follows an applied mutation.
-    pub(super) fn settle(
+    /// Runs the completion of an applied mutation.
+    pub(super) fn run_completion(
         &mut self,
         completion: Completion,
         applied: Applied,
         effects: &mut Vec<PartitionEffect>,
     ) {
         match completion {
-            // Who waits for a grant is deferred until all of it is applied.
+            // A waiting grant is in `deferred` and resumes once all of its mutations are applied.
             Completion::Nothing | Completion::Reply(_) | Completion::Grant(_) => {}
             Completion::Vote(txn) => match applied {
                 Applied::Voted(replies) => {
@@ -232,30 +241,33 @@ impl<M: Machine> Partition<M> {
                     self.cast_vote(txn, false);
                 }
                 Applied::Prepared => self.cast_vote(txn, true),
-                Applied::TooMuch => self.too_much(txn, effects),
+                Applied::ReplyTooLarge => self.report_cost_limit(txn, effects),
                 _ => self.vote_against(txn, effects),
             },
             Completion::Decide(decide) => {
-                let Some(verdict) = self.ended(decide.txn, applied, effects) else { return };
+                let Some(verdict) = self.finish_if_decided(decide.txn, applied, effects) else {
+                    return;
+                };
                 if decide.deciding {
-                    self.decided(decide.txn, verdict, effects);
-                } else if decide.verdict == Verdict::Commit {
+                    self.send_decided(decide.txn, verdict, effects);
+                } else if decide.decision == Decision::Commit {
                     self.confirm_commit(decide.txn, decide.primary, effects);
                 }
             }
-            // Where a vote has got into the log first, the participant asks again.
-            Completion::Tell { txn, asker } => {
-                let Some(stands) = self.ended(txn, applied, effects) else { return };
-                self.tell(txn, stands, asker, effects);
+            // If a vote reached the log first, there is no decision yet, and the participant
+            // retries.
+            Completion::SendDecision { txn, asker } => {
+                let Some(stands) = self.finish_if_decided(txn, applied, effects) else { return };
+                self.send_decision(txn, stands, asker, effects);
             }
             Completion::Poll { txn, asker } => {
-                let stands = self.ended(txn, applied, effects).map(Knowledge::from);
-                let Some(knowledge) = stands.or(self.replica.knowledge(txn)) else { return };
+                let stands = self.finish_if_decided(txn, applied, effects).map(TxnStatus::from);
+                let Some(knowledge) = stands.or(self.replica.txn_status(txn)) else { return };
                 self.answer_poll(txn, asker, knowledge, effects);
             }
-            Completion::Know { txn, asker } => {
-                let Some(stands) = self.ended(txn, applied, effects) else { return };
-                self.know(txn, asker, stands.into(), effects);
+            Completion::SendStatus { txn, asker } => {
+                let Some(stands) = self.finish_if_decided(txn, applied, effects) else { return };
+                self.send_status(txn, asker, stands.into(), effects);
             }
         }
     }

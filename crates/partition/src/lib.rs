@@ -1,308 +1,364 @@
-//! One partition on one node: its replica, and while this node leads it, the locks, the waiting
-//! requests and the participant's and primary's side of the commit protocol.
+//! One partition of the key space on one node: its replica, its locks, and its role in two-phase
+//! commit.
 //!
-//! A single operation on unlocked keys runs at once. Everything else comes as a [`ToPartition`]
-//! and leaves as an [`PartitionEffect`]:
+//! A partition executes single operations and its parts of multi-partition transactions. All
+//! replicas must reach the same state, and a prepared transaction must survive a leader change.
+//! Replicated state therefore changes only through the raft log, and a new leader rebuilds its
+//! locks from that state. This crate performs no I/O: callers pass in messages and the time, and
+//! execute the returned effects.
+//!
+//! # Terms
+//!
+//! - An *intent* is a logged, prepared write. Its keys stay locked until the outcome is known.
+//! - *Unlogged locks* exist only in the leader's memory. They are released when the term ends or
+//!   the Coordinator is lost.
+//! - A *voter* is a participant whose logged prepare counts as its vote. The transaction is
+//!   committed once all voters have logged their prepares.
+//! - The *primary* is the participant that resolves the outcome if the Coordinator fails.
+//! - An *outcome marker* records a known commit or abort in the log.
+//!
+//! # Requests
+//!
+//! A single operation on unlocked keys runs immediately. Other requests arrive as a [`ToPartition`]
+//! and produce [`PartitionEffect`]s:
 //!
 //! ```text
-//!  Lock    ── locks, reads ─────────────▶ Granted      unlogged: goes with Coordinator and term
-//!  Prepare ── locks, logs the intent ───▶ Voted        committed once all voters have
-//!  Votes   ── of all others: the same as Decide        between the leaders of few participants
-//!  Decide  ── applies it, unlocks ──────▶ Applied      once its mark is in the log
-//!  Poll    ── refuses unless prepared ──▶ the vote     when a vote is missing
+//!  Lock    -- take unlogged locks, read ------> Granted
+//!  Prepare -- lock, log the intent -----------> Voted
+//!  Votes   -- all received: same as Decide      (small transactions only)
+//!  Decide  -- apply, unlock, log the marker --> Applied
+//!  Poll    -- reject unless already prepared -> the missing vote
 //! ```
 //!
-//! A change of the replica is *proposed* together with what is to follow it ([`Completion`]). A
-//! partition without copies applies it on the spot; a replicated one hands it to its [`journal`]
-//! and goes on when the group has it for good. What the leader alone knows (locks, queues, unlogged
-//! locks) is made anew from the replica's intents by the next leader.
+//! Each mutation is *proposed* with a [`Completion`], the action to run after it is applied. An
+//! in-memory partition applies the mutation immediately. A replicated partition passes it to its
+//! [`proposals`] and continues when raft commits the entry.
+//!
+//! # Example
+//!
+//! `MSET a 1 b 2` spans two partitions, both voters. Each leader locks its key, logs an intent and
+//! votes. A `GET a` that arrives now waits for the lock. When the leader of `a` learns of the
+//! commit, it applies the write, unlocks the key, and puts a marker in its next log entry. If that
+//! leader crashes first, its successor finds the intent, locks `a` again and resolves the outcome
+//! through the primary.
+//!
+//! # Modules
+//!
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | [`bucket`] | The partitions of one worker thread, batches, leader balancing, eventual tables |
+//! | [`replica`] | The deterministic state machine |
+//! | `proposals`, [`record`] | The proposal pipeline and the log entry format |
+//! | `commit`, `status_query` | Two-phase commit and recovery of in-doubt transactions |
+//! | [`snapshot`], [`snapshots`] | The snapshot format; creating and installing snapshots |
+//! | `hybrid_clock` | The hybrid clock that drives expiry |
+//! | `estimates`, `pending` | Cost estimates; values of proposed but unapplied writes |
+//! | `replace`, `backups` | Replica replacement; backup timeouts |
 
 #![forbid(unsafe_code)]
 
 mod backups;
 pub mod bucket;
+mod clock;
 mod commit;
-mod foresight;
-mod inquiry;
-mod journal;
+mod estimates;
 mod pending;
+mod proposals;
 pub mod record;
 mod replace;
 pub mod replica;
 pub mod snapshot;
 pub mod snapshots;
-mod stamps;
+mod status_query;
 
-pub use self::foresight::Foresight;
+pub use self::estimates::ReplySizeEstimator;
 
+use crate::clock::HybridClock;
 use crate::replica::{Applied, Mutation, Replica};
-use crate::stamps::Stamps;
 use commit::{Deferred, SentReplies, VoteExchange};
-use inquiry::Inquiry;
-use journal::{Completion, Journal, OpWaiter};
+use proposals::{Completion, OpWaiter, ProposalPipeline};
 use quorate_base::ids::Term;
 use quorate_base::ids::{Age, Incarnation, Millis, NodeId, Now, PartitionId, TableIndex, TxnId};
-use quorate_base::rules::{Rule, kept};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Op;
-use quorate_batch::machine::{Machine, Scope};
+use quorate_batch::machine::{Scope, StateMachine};
 use quorate_cluster::topology::Topology;
 use quorate_consensus::Group;
-use quorate_store::news::{CHANGED, KeyEvent};
+use quorate_store::events::{CHANGED, KeyEvent};
 use quorate_store::tables::Access;
 use quorate_store::tables::{EXPIRED_NOTED_MAX, KeyHasher};
 use quorate_store::waiters::{Waiter, Waiters};
-use quorate_txn::claims::claims_of;
 use quorate_txn::coordinator::DECIDE_MAX_MS;
+use quorate_txn::lock_requests::locks_for_ops;
 use quorate_txn::lock_table::{LockTable, Released};
 use quorate_txn::maps::TxnMap;
 use quorate_txn::protocol::{
-    Acquire, Claim, Granule, Knowledge, Lock, Participants, Prepare, Referral, Ticket,
-    ToCoordinator, ToLocks, ToPartition, Verdict,
+    Acquire, Decision, FollowerRead, Lock, LockKey, LockRequest, Participants, Prepare, Ticket,
+    ToCoordinator, ToLocks, ToPartition, TxnStatus,
 };
+use status_query::StatusQuery;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// How long an intent waits for its outcome before it asks the primary, while its Coordinator
-/// seems well. Long against a busy queue, short against a person's patience.
+/// The time in ms that an intent waits for its outcome before querying the primary, while its
+/// Coordinator appears healthy. Long enough for a busy queue, but short enough for an interactive
+/// user.
 pub const RESOLVE_AFTER_MS: u64 = 3_000;
 
-/// The same where an earlier leader has proposed the intent: its Coordinator may have told the
-/// outcome to that one. Sooner than anything is repeated.
+/// The time in ms that an intent from an earlier leader waits before querying the primary. It is
+/// shorter than the retry interval because the Coordinator may have sent the outcome to the earlier
+/// leader.
 pub(crate) const RESOLVE_INHERITED_AFTER_MS: u64 = 200;
 
-/// How often a question or a decision that is not answered is repeated.
+/// The retry interval in ms for unanswered outcome queries and unconfirmed decisions.
 pub(crate) const REPEAT_AFTER_MS: u64 = 300;
 const _: () = assert!(RESOLVE_INHERITED_AFTER_MS < REPEAT_AFTER_MS);
 
-/// No prepare gets its locks so long after its link was last known to be in touch.
+/// The upper bound in ms between the last confirmed contact on a prepare's link and the time at
+/// which the prepare acquires its locks.
 pub const PREPARE_LATE_MS: u64 = QUEUED_MAX_MS + 1_000;
 
-/// A voter refuses a prepare that has waited so long for its locks; a live Coordinator tries again.
+/// The longest lock wait in ms for a voter's prepare. After that the voter rejects the prepare, and
+/// a live Coordinator retries.
 pub const QUEUED_MAX_MS: u64 = 3_000;
 
-/// Reads no longer overtake the commit of a sole participant that is on its way for so long.
+/// The time in ms after which an unapplied single-participant commit counts as stalled. Later reads
+/// must then wait for it.
 const STALLED_AFTER_MS: u64 = 1_000;
 
-// By the time that a client hears of an unknown outcome, each prepare holds reads back or is refused.
+// By the time a client is told that the outcome is unknown, every prepare either blocks reads or
+// has been rejected.
 const _: () = assert!(PREPARE_LATE_MS + STALLED_AFTER_MS < DECIDE_MAX_MS);
 
-/// For how many of a Coordinator's transactions a partition without copies remembers how each of
-/// them ended, whatever the Coordinator says: about a second of one that is busy.
+/// The number of sequence numbers below a Coordinator's low watermark for which an in-memory
+/// partition still retains outcomes. This covers about one second of a busy Coordinator.
 const LINGER: u64 = 1 << 12;
 
-/// Cells that a step of active expiry looks at. No more expired items than cells are found, so
-/// none is forgotten for lack of room.
+/// The number of hash table cells scanned by one step of active expiry. A step finds at most this
+/// many expired items, so the list of expired keys cannot overflow.
 const EXPIRE_CELLS: usize = 1024;
-/// What a log may lack after a loss of power is not older than this, in ms: it is synced every second.
+/// The maximum age in ms of writes that a power failure can remove from the log. The log is synced
+/// every second.
 const UNSYNCED_MS: u64 = 5_000;
 const _: () = assert!(EXPIRE_CELLS <= EXPIRED_NOTED_MAX);
 
-/// Active expiry proposes nothing more while so many mutations wait for the log.
+/// The number of unapplied mutations above which active expiry pauses.
 const EXPIRE_BACKLOG_MAX: u64 = 4096;
 
-/// Where active expiry goes on next.
+/// The position at which a scan for expired keys resumes.
 #[derive(Clone, Copy, Debug, Default)]
-struct Sweep {
+struct SweepCursor {
     table: TableIndex,
     cursor: u64,
 }
 
-/// What a partition wants done.
+/// An action that a partition needs its caller to perform.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PartitionEffect {
-    /// Tell a node's Coordinator.
+    /// Sends a message to a node's Coordinator.
     Coordinator(NodeId, ToCoordinator),
-    /// Tell another partition (or this one), at its leader.
+    /// Sends a message to the leader of a partition, possibly this one.
     Partition(PartitionId, ToPartition),
-    /// Tell the replica of a partition on a node, whether it leads or not.
+    /// Sends a message to the partition's replica on a specific node, whether or not it is the
+    /// leader.
     Replica(NodeId, PartitionId, ToPartition),
-    /// Tell the lock manager of this node.
+    /// Sends a message to this node's lock manager.
     Locks(ToLocks),
-    /// Tell a client that what it waits for has come.
+    /// Wakes a client that is blocked on a key.
     Wake(Waiter),
 }
 
-/// What a partition knows of the nodes around it.
+/// The local view of the cluster: topology, incarnations and reachability of nodes.
 #[derive(Clone, Debug)]
-pub struct Neighbours {
-    /// Who holds and who leads each partition: the node's.
+pub struct Liveness {
+    /// The replicas and leader of each partition, shared by the whole node.
     pub topology: Arc<Topology>,
-    /// The latest life seen of each node.
-    pub lives: BTreeMap<NodeId, Incarnation>,
-    /// Nodes that cannot be reached now.
+    /// The latest known incarnation of each node.
+    pub incarnations: BTreeMap<NodeId, Incarnation>,
+    /// Nodes that are currently unreachable.
     pub unreachable: BTreeSet<NodeId>,
-    /// Nodes that are linked and do not answer. That says nothing about their lives.
+    /// Nodes that are connected but unresponsive. Their processes may still be running.
     pub suspected: BTreeSet<NodeId>,
-    /// Lives that are known to have ended.
+    /// Incarnations that are known to have exited.
     pub ended: BTreeSet<(NodeId, Incarnation)>,
 }
 
-impl Neighbours {
-    /// Neighbours of which nothing is known but what the topology says.
-    pub fn new(topology: Arc<Topology>) -> Neighbours {
-        Neighbours {
+impl Liveness {
+    /// Creates a view that contains only the topology.
+    pub fn new(topology: Arc<Topology>) -> Liveness {
+        Liveness {
             topology,
-            lives: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
             unreachable: BTreeSet::new(),
             suspected: BTreeSet::new(),
             ended: BTreeSet::new(),
         }
     }
 
-    /// The node that serves a partition.
-    pub fn home(&self, partition: PartitionId) -> Option<NodeId> {
+    /// Returns the node that leads a partition.
+    pub fn leader_of(&self, partition: PartitionId) -> Option<NodeId> {
         self.topology.leader(partition)
     }
 
-    /// Learns of a node's life: earlier ones have ended.
-    pub(crate) fn alive(&mut self, node: NodeId, incarnation: Incarnation) {
-        let known = self.lives.entry(node).or_insert(incarnation);
+    /// Records that this incarnation of a node is reachable. Its earlier incarnations have
+    /// therefore exited.
+    pub(crate) fn mark_alive(&mut self, node: NodeId, incarnation: Incarnation) {
+        let known = self.incarnations.entry(node).or_insert(incarnation);
         *known = incarnation.max(*known);
         self.unreachable.remove(&node);
         self.suspected.remove(&node);
     }
 
-    /// Whether a node cannot be reached, or does not answer.
-    pub fn is_away(&self, node: NodeId) -> bool {
+    /// Returns whether a node is unreachable or unresponsive.
+    pub fn is_unavailable(&self, node: NodeId) -> bool {
         self.unreachable.contains(&node) || self.suspected.contains(&node)
     }
 
-    /// Learns that a node's life ended.
-    pub fn gone(&mut self, node: NodeId, incarnation: Incarnation) {
+    /// Records that an incarnation of a node has exited.
+    pub fn mark_exited(&mut self, node: NodeId, incarnation: Incarnation) {
         self.unreachable.insert(node);
         self.ended.insert((node, incarnation));
-        // Only the latest matters: an earlier one is known by being smaller.
+        // Keep only the latest incarnation. Earlier ones are recognised by their smaller numbers.
         self.ended.retain(|(other, life)| *other != node || *life >= incarnation);
     }
 
-    /// Whether that life of the node is known to be over.
-    pub fn is_over(&self, node: NodeId, incarnation: Incarnation) -> bool {
-        self.lives.get(&node).is_some_and(|life| *life > incarnation)
+    /// Returns whether this incarnation of the node is known to have exited.
+    pub fn has_exited(&self, node: NodeId, incarnation: Incarnation) -> bool {
+        self.incarnations.get(&node).is_some_and(|life| *life > incarnation)
             || self.ended.contains(&(node, incarnation))
     }
 
-    /// Whether a partition's decisions of that life of its node went with it.
-    fn has_lost(&self, primary: PartitionId, primary_life: Incarnation) -> bool {
-        primary_life != Incarnation::OUTLIVED
-            && self.home(primary).is_some_and(|home| self.is_over(home, primary_life))
+    /// Returns whether `primary` has lost its decisions, because it is an in-memory partition and
+    /// incarnation `primary_life` of its node has exited.
+    fn primary_lost_state(&self, primary: PartitionId, primary_life: Incarnation) -> bool {
+        primary_life != Incarnation::REPLICATED
+            && self.leader_of(primary).is_some_and(|home| self.has_exited(home, primary_life))
     }
 }
 
-/// What became of a single operation.
+/// The immediate result of submitting a single operation.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Took {
-    /// It ran, and its reply is appended.
+pub enum ExecuteStatus {
+    /// The operation ran, and its reply was appended to the buffer.
     Done,
-    /// It is proposed: its reply comes to its [`OpWaiter`].
-    Filed,
-    /// Nothing happened: one of these is locked or waited for.
-    Blocked(Vec<Claim>),
-    /// Nothing happened: another node leads the partition, or none does.
+    /// The operation was proposed. Its reply will be delivered to its [`OpWaiter`].
+    Proposed,
+    /// The operation did not run, because one of these lock requests conflicts with a holder or a
+    /// waiter.
+    Blocked(Vec<LockRequest>),
+    /// The operation did not run, because this node is not the leader.
     NotLeader,
 }
 
-/// What waits for its turn on contended keys.
+/// A request that is waiting for locks on contended keys.
 #[derive(Debug)]
 enum WaitingRequest {
-    /// A single operation; the Bucket holds it.
+    /// A single operation. The Bucket stores the operation itself.
     Op,
     Lock(Box<Lock>),
     Extend(Box<Lock>),
-    /// And since when it waits, by the monotonic clock.
+    /// A prepare and the monotonic time in ms at which it began to wait.
     Prepare(Box<Prepare>, u64),
 }
 
-/// A request at the lock manager.
+/// A request that is queued at the lock manager.
 #[derive(Debug)]
 struct QueuedRequest {
-    claims: Vec<Claim>,
+    claims: Vec<LockRequest>,
     waiting: WaitingRequest,
 }
 
-/// A transaction that holds locks here.
+/// A transaction that holds locks in this partition.
 #[derive(Debug)]
 struct LockOwner {
-    claims: Vec<Claim>,
-    /// The term of unlogged locks; `None` once they are logged, or on their way to the log, as an
-    /// intent.
+    claims: Vec<LockRequest>,
+    /// The term that granted the locks, while they are unlogged. `None` once an intent has been
+    /// proposed for them.
     unlogged: Option<Term>,
-    /// When unlogged locks were set, or last asked about, in ms of the monotonic clock.
+    /// The monotonic time in ms at which the unlogged locks were granted, or their Coordinator was
+    /// last queried.
     since: u64,
-    /// The stamp at which it was shown the whole partition.
-    moment: Option<Millis>,
+    /// The timestamp at which the transaction read the whole partition. Its later grants reuse this
+    /// timestamp.
+    scan_timestamp: Option<Millis>,
 }
 
-/// For how long a transaction has been open here, in ms of this leader's monotonic clock: what an
-/// earlier leader stamped says nothing about that.
+/// The timers of an unresolved intent, in ms of this leader's monotonic clock. An earlier leader's
+/// timestamps cannot be used to measure the intent's age.
 #[derive(Clone, Copy, Debug)]
-struct Aged {
-    /// Since when this leader knows of it.
+struct IntentTimer {
+    /// The time at which this leader first saw the intent.
     since: u64,
-    /// When its outcome is next asked for, if it is to be.
+    /// The earliest time for the next outcome query or repeated vote.
     next: u64,
 }
 
-/// A partition and what its leader knows.
+/// A partition's local replica, together with the state that only its leader uses.
 #[derive(Debug)]
 pub struct Partition<M> {
     id: PartitionId,
     node: NodeId,
-    life: Incarnation,
+    incarnation: Incarnation,
     term: Term,
-    /// Lamport's clock: what comes here moves it, what leaves for a Coordinator tells it.
+    /// The Lamport clock. Incoming requests advance it, and grants and votes report it to the
+    /// Coordinator.
     clock: u64,
     replica: Replica<M>,
-    /// Its log; none if there is one copy only, in memory.
-    journal: Option<Box<Journal>>,
+    /// The proposal pipeline and raft group. `None` for an unreplicated in-memory partition.
+    journal: Option<Box<ProposalPipeline>>,
     locks: LockTable,
     held: TxnMap<LockOwner>,
     queued: BTreeMap<Ticket, QueuedRequest>,
-    /// The ticket under which a transaction waits.
+    /// The lock manager ticket of each waiting transaction.
     tickets: BTreeMap<TxnId, Ticket>,
-    /// What waits for earlier mutations to be applied, or for a lease.
+    /// Requests that wait for earlier mutations to be applied, or for confirmation of leadership.
     deferred: Vec<Deferred>,
-    /// Locks that the leader has referred here, and since when by the monotonic clock.
-    referrals: Vec<(Referral, u64)>,
-    /// Transactions whose scripts have run for long.
+    /// Reads that the leader has delegated to this replica, each with its monotonic arrival time in
+    /// ms.
+    follower_reads: Vec<(FollowerRead, u64)>,
+    /// Transactions with a long-running script.
     busy: BTreeSet<TxnId>,
-    /// At the last tick an intent had been in doubt for longer than its client waits.
+    /// Whether the last tick found an intent that had been in doubt for longer than its client's
+    /// timeout.
     is_stuck: bool,
     exchange: VoteExchange,
     sent_replies: SentReplies,
-    inquiries: BTreeMap<TxnId, Inquiry>,
-    /// As a primary: the voters that have not answered its poll.
+    status_queries: BTreeMap<TxnId, StatusQuery>,
+    /// For each transaction that this partition polls as primary, the voters that have not replied.
     polls: BTreeMap<TxnId, Participants>,
-    /// When commits that are not confirmed are next repeated, by the monotonic clock.
+    /// The monotonic time in ms at which unconfirmed commits are next resent.
     repeat_at: u64,
-    /// Commits that are logged here, for each participant that is to hear of them.
+    /// Locally logged commits whose confirmations have not been sent yet, by recipient.
     confirmations: BTreeMap<PartitionId, Vec<TxnId>>,
-    /// Intents that were there when this leader took office.
+    /// Intents that already existed when this replica became leader.
     inherited: BTreeSet<TxnId>,
-    /// Intents that were there at this leader's last tick.
-    aged: BTreeMap<TxnId, Aged>,
-    /// Leader's memory, and a follower's for when it leads.
-    stamps: Stamps,
-    sweep: Sweep,
-    /// Whether anyone wants to hear what happens to keys.
-    heard: bool,
-    /// Where deleted keys of eventual tables are looked for next.
-    farewells: Sweep,
+    /// The timers of the intents that existed at this leader's last tick.
+    intent_timers: BTreeMap<TxnId, IntentTimer>,
+    /// The partition's hybrid clock. It is not replicated, but followers track it in case they
+    /// become leader.
+    hybrid_clock: HybridClock,
+    sweep: SweepCursor,
+    /// Whether any client subscribes to keyspace events.
+    events_enabled: bool,
+    /// The position of the scan for tombstones in eventual tables.
+    tombstone_sweep: SweepCursor,
     snapshots: snapshots::Snapshots<M>,
-    /// When a backup's copy was last seen to be pulled from, by the monotonic clock.
+    /// The monotonic time in ms at which a client was last seen reading this partition's backup.
     backup_pulled: u64,
 }
 
-impl<M: Machine> Partition<M> {
-    /// Its node goes on in a later life, before it has served in the one that it began in.
-    pub fn relive(&mut self, life: Incarnation) {
-        self.life = life;
+impl<M: StateMachine> Partition<M> {
+    /// Switches to a later incarnation of this node. Call this only before the node has served
+    /// requests in its initial incarnation.
+    pub fn bump_incarnation(&mut self, life: Incarnation) {
+        self.incarnation = life;
         if self.journal.is_none() {
             self.term = Term(life.0);
-            self.replica.watch_from(life);
+            self.replica.reset_watches(life);
         }
     }
 
-    /// An empty partition without copies, served by `node` in its life `life`.
+    /// Creates an empty, unreplicated in-memory partition, served by incarnation `incarnation` of `node`.
     pub fn new(
         id: PartitionId,
         node: NodeId,
@@ -310,12 +366,13 @@ impl<M: Machine> Partition<M> {
         hasher: KeyHasher,
     ) -> Partition<M> {
         let mut replica = Replica::new(id, hasher);
-        replica.watch_from(life);
+        replica.reset_watches(life);
         replica.linger(LINGER);
-        Partition::around(id, node, life, replica, None)
+        Partition::from_parts(id, node, life, replica, None)
     }
 
-    /// A replicated partition as it was recovered: followed until its group elects this node.
+    /// Creates a replicated partition from recovered state. It is a follower until its raft group
+    /// elects this node.
     pub fn replicated(
         id: PartitionId,
         node: NodeId,
@@ -323,22 +380,22 @@ impl<M: Machine> Partition<M> {
         replica: Replica<M>,
         group: Group,
     ) -> Partition<M> {
-        Partition::around(id, node, life, replica, Some(Box::new(Journal::new(group))))
+        Partition::from_parts(id, node, life, replica, Some(Box::new(ProposalPipeline::new(group))))
     }
 
-    fn around(
+    fn from_parts(
         id: PartitionId,
         node: NodeId,
-        life: Incarnation,
+        incarnation: Incarnation,
         replica: Replica<M>,
-        journal: Option<Box<Journal>>,
+        journal: Option<Box<ProposalPipeline>>,
     ) -> Partition<M> {
         Partition {
             id,
             node,
-            life,
-            // Without a log a partition is led by its node for all of the node's life.
-            term: Term(life.0),
+            incarnation,
+            // An in-memory partition has one leader for the node's whole incarnation.
+            term: Term(incarnation.0),
             clock: 0,
             replica,
             journal,
@@ -347,81 +404,81 @@ impl<M: Machine> Partition<M> {
             queued: BTreeMap::new(),
             tickets: BTreeMap::new(),
             deferred: Vec::new(),
-            referrals: Vec::new(),
+            follower_reads: Vec::new(),
             busy: BTreeSet::new(),
             is_stuck: false,
             exchange: VoteExchange::default(),
             sent_replies: SentReplies::default(),
-            inquiries: BTreeMap::new(),
+            status_queries: BTreeMap::new(),
             polls: BTreeMap::new(),
             repeat_at: 0,
             confirmations: BTreeMap::new(),
             inherited: BTreeSet::new(),
-            aged: BTreeMap::new(),
-            stamps: Stamps::default(),
-            sweep: Sweep::default(),
-            heard: false,
-            farewells: Sweep::default(),
+            intent_timers: BTreeMap::new(),
+            hybrid_clock: HybridClock::default(),
+            sweep: SweepCursor::default(),
+            events_enabled: false,
+            tombstone_sweep: SweepCursor::default(),
             snapshots: snapshots::Snapshots::default(),
             backup_pulled: 0,
         }
     }
 
-    /// Which partition it is.
+    /// Returns the partition's ID.
     pub fn id(&self) -> PartitionId {
         self.id
     }
 
-    /// The node it is on.
+    /// Returns the ID of the local node.
     pub fn node(&self) -> NodeId {
         self.node
     }
 
-    /// The replica.
+    /// Returns the local replica.
     pub fn replica(&self) -> &Replica<M> {
         &self.replica
     }
 
-    /// Its log and group, if it is replicated.
-    pub fn journal(&self) -> Option<&Journal> {
+    /// Returns the proposal pipeline and its raft group, or `None` for an in-memory partition.
+    pub fn journal(&self) -> Option<&ProposalPipeline> {
         self.journal.as_deref()
     }
 
-    /// The same, for the caller that drives it.
-    pub(crate) fn journal_mut(&mut self) -> Option<&mut Journal> {
+    /// Returns the proposal pipeline mutably, or `None` for an in-memory partition.
+    pub(crate) fn journal_mut(&mut self) -> Option<&mut ProposalPipeline> {
         self.journal.as_deref_mut()
     }
 
-    /// Whether this node leads the partition and may serve it.
+    /// Returns whether this node is the leader and is ready to serve requests.
     #[inline]
     pub fn is_led_here(&self) -> bool {
         self.journal.as_ref().is_none_or(|journal| journal.leads())
     }
 
-    /// The term it is led in, as far as this node knows.
+    /// Returns the latest leader term known to this node.
     pub fn term(&self) -> Term {
         self.term
     }
 
-    /// Whether no lock, intent, outcome or waiting request is left.
-    pub fn is_at_rest(&self) -> bool {
+    /// Returns whether no locks, intents, unconfirmed commits or waiting requests remain.
+    pub fn is_idle(&self) -> bool {
         self.locks.is_empty()
             && self.held.is_empty()
             && self.queued.is_empty()
             && self.tickets.is_empty()
             && self.deferred.is_empty()
             && self.exchange.is_empty()
-            && self.inquiries.is_empty()
+            && self.status_queries.is_empty()
             && self.polls.is_empty()
             && self.confirmations.is_empty()
-            && self.aged.is_empty()
+            && self.intent_timers.is_empty()
             && self.replica.intents().is_empty()
             && self.replica.outcomes().is_empty()
-            && self.journal.as_ref().is_none_or(|journal| journal.is_calm())
+            && self.journal.as_ref().is_none_or(|journal| journal.is_idle())
     }
 
-    /// Runs a single operation, or proposes it for its `waiter`, unless one of its keys is locked or
-    /// waited for.
+    /// Runs a single operation, or proposes it on behalf of `waiter`. Returns [`ExecuteStatus::Blocked`] if
+    /// one of its keys has a conflicting lock holder or waiter.
     #[inline]
     pub fn execute(
         &mut self,
@@ -429,21 +486,26 @@ impl<M: Machine> Partition<M> {
         now: Now,
         waiter: OpWaiter,
         reply: &mut Vec<u8>,
-    ) -> Took {
+    ) -> ExecuteStatus {
         if !self.is_led_here() {
-            return Took::NotLeader;
+            return ExecuteStatus::NotLeader;
         }
         if !self.locks.is_empty() && self.blocks(op) {
-            let claims = claims_of::<M>(std::iter::once(*op));
-            let Some(refusal) = self.futility(&claims) else { return Took::Blocked(claims) };
+            let claims = locks_for_ops::<M>(std::iter::once(*op));
+            let Some(refusal) = self.fail_fast_reason(&claims) else {
+                return ExecuteStatus::Blocked(claims);
+            };
             M::refuse(&refusal, reply);
-            return Took::Done;
+            return ExecuteStatus::Done;
         }
         self.run(op, now, waiter, true, reply)
     }
 
-    /// Whether a read `may_overtake` what is proposed already: not one that waited, since operations
-    /// that its client sent before it may have been proposed in turns long past.
+    /// Runs or proposes an operation whose keys are free.
+    ///
+    /// `may_overtake` allows a read to run ahead of unapplied proposals. It must be false for a
+    /// read that waited for a lock, because earlier operations of the same client may have been
+    /// proposed in previous log entries.
     #[inline]
     fn run(
         &mut self,
@@ -452,9 +514,9 @@ impl<M: Machine> Partition<M> {
         waiter: OpWaiter,
         may_overtake: bool,
         reply: &mut Vec<u8>,
-    ) -> Took {
+    ) -> ExecuteStatus {
         let reads = M::access(op.head.code) == Access::Read;
-        let stamp = self.stamp(now);
+        let stamp = self.timestamp(now);
         let Some(journal) = &mut self.journal else {
             match reads {
                 true => self.replica.read(op, stamp, reply),
@@ -468,160 +530,168 @@ impl<M: Machine> Partition<M> {
                     }
                 }
             }
-            return Took::Done;
+            return ExecuteStatus::Done;
         };
         if reads && (may_overtake || journal.backlog() == 0) && journal.may_read(now, waiter) {
             let start = reply.len();
-            self.replica.look();
+            self.replica.clear_expired();
             self.replica.read(op, stamp, reply);
             if self.replica.expired().is_none() {
-                return Took::Done;
+                return ExecuteStatus::Done;
             }
-            // A later leader's stamps may be behind: what this one took for expired must be so in
-            // the log before any client hears of it.
+            // A later leader's clock may be behind this one. The expiry must therefore be logged
+            // before any client observes it.
             reply.truncate(start);
         }
         journal.propose(Mutation::Run(*op), Completion::Reply(waiter));
         if let Some((pending, proposed)) = journal.pending() {
             pending.note::<M>(op, self.replica.tables().hasher(), proposed);
         }
-        Took::Filed
+        ExecuteStatus::Proposed
     }
 
-    /// The stamp for what happens at `now`, where this node leads.
+    /// Returns the partition's timestamp at `now`. Call this only on the leader.
     #[inline]
-    fn stamp(&mut self, now: Now) -> Millis {
-        self.stamps.next(now, self.replica.stamped())
+    fn timestamp(&mut self, now: Now) -> Millis {
+        self.hybrid_clock.next(now, self.replica.last_timestamp())
     }
 
-    /// Returns the stamp for a transaction: its `pinned` timestamp, or else the present one.
-    fn stamp_for(&mut self, pinned: Option<Millis>, now: Now) -> Millis {
-        let present = self.stamp(now);
-        pinned.map_or(present, |pinned| self.stamps.raise(pinned))
+    /// Returns the timestamp for a transaction: `pinned` if it is set, otherwise the current
+    /// timestamp.
+    fn timestamp_for(&mut self, pinned: Option<Millis>, now: Now) -> Millis {
+        let present = self.timestamp(now);
+        pinned.map_or(present, |pinned| self.hybrid_clock.raise(pinned))
     }
 
-    /// Whether clients wait for a key that has changed.
+    /// Returns whether a key with blocked clients has changed.
     #[inline]
-    pub fn is_awaited(&self) -> bool {
-        self.replica.tables().waiters().is_stirred()
+    pub fn has_ready_waiters(&self) -> bool {
+        self.replica.tables().waiters().has_work()
     }
 
-    /// Whether anyone wants to hear what happens to keys.
-    pub fn hear(&mut self, heard: bool) {
-        self.heard = heard;
-        self.listen();
+    /// Sets whether any client subscribes to keyspace events.
+    pub fn set_events_enabled(&mut self, heard: bool) {
+        self.events_enabled = heard;
+        self.update_event_recording();
     }
 
-    /// Notes what happens to keys, if this node is the one to tell of it.
-    fn listen(&mut self) {
-        let heard = self.heard && self.is_led_here();
-        self.replica.tables_mut().hear(heard);
+    /// Records keyspace events only if there are subscribers and this node is the leader.
+    fn update_event_recording(&mut self) {
+        let heard = self.events_enabled && self.is_led_here();
+        self.replica.tables_mut().record_events(heard);
     }
 
-    /// Tells of the keys that prepared transactions write as if they had changed: their clients may have been
-    /// answered, though nothing is applied here yet.
-    pub fn tell_prepared(&mut self) {
-        if !self.heard || !self.is_led_here() || self.replica.intents().is_empty() {
+    /// Emits change notifications for keys that prepared transactions will write. The writes are
+    /// not applied here yet, but their clients may already have a reply.
+    pub fn notify_prepared_writes(&mut self) {
+        if !self.events_enabled || !self.is_led_here() || self.replica.intents().is_empty() {
             return;
         }
         let intents = self.replica.intents().iter().filter(|(_, intent)| !intent.is_applied());
-        let claims: Vec<Claim> = intents.flat_map(|(_, intent)| intent.claims()).collect();
-        let Some(news) = self.replica.tables_mut().news_mut() else { return };
-        for Claim { granule, access } in claims {
+        let claims: Vec<LockRequest> = intents.flat_map(|(_, intent)| intent.claims()).collect();
+        let Some(news) = self.replica.tables_mut().events_mut() else { return };
+        for LockRequest { key: granule, access } in claims {
             match granule {
                 _ if access == Access::Read => {}
-                Granule::Key(table, key) => news.tell(table, &key, CHANGED),
-                Granule::Whole => news.tell_all(TableIndex::default()),
+                LockKey::Key(table, key) => news.record(table, &key, CHANGED),
+                LockKey::Whole => news.record_table_change(TableIndex::default()),
             }
         }
     }
 
-    /// What has happened to keys since this was last asked.
+    /// Appends to `events` the keyspace events recorded since the last call.
     #[inline]
     pub(crate) fn take_events(&mut self, events: &mut Vec<KeyEvent>) {
-        if let Some(news) = self.replica.tables_mut().news_mut()
+        if let Some(news) = self.replica.tables_mut().events_mut()
             && !news.is_empty()
         {
             events.append(&mut news.take());
         }
     }
 
-    /// Tells clients whose turn has come that there is something in the key that they wait for.
+    /// Wakes the blocked clients that are next in line for keys that now have data.
     pub fn wake(&mut self, now: Now, effects: &mut Vec<PartitionEffect>) {
-        if !self.is_awaited() {
+        if !self.has_ready_waiters() {
             return;
         }
         if !self.is_led_here() {
-            // What a client asked of this office was applied after its end.
+            // A client registered as a waiter, but the request was applied after this replica lost
+            // leadership.
             *self.replica.waiters_mut() = Waiters::default();
             return;
         }
-        let stamp = self.stamp(now);
+        let stamp = self.timestamp(now);
         effects.extend(self.replica.serve_waiters(stamp).into_iter().map(PartitionEffect::Wake));
     }
 
-    /// A node cannot be reached: its clients that wait here ask again when it can.
-    pub(crate) fn clients_lost(&mut self, node: NodeId) {
+    /// Removes the blocked clients of an unreachable node. They register again when the node
+    /// reconnects.
+    pub(crate) fn remove_node_waiters(&mut self, node: NodeId) {
         self.replica.waiters_mut().forget_node(node);
     }
 
-    /// A node does not answer, or does so again: its clients that wait here are passed over.
-    pub(crate) fn clients_suspected(&mut self, node: NodeId, suspected: bool) {
+    /// Sets whether a node is unresponsive. While it is, its blocked clients are skipped.
+    pub(crate) fn set_waiters_suspected(&mut self, node: NodeId, suspected: bool) {
         self.replica.waiters_mut().suspect(node, suspected);
     }
 
-    /// Reads what is applied here, under any leader: for checks that look on from outside.
+    /// Reads the locally applied state without checking leadership. Intended for external
+    /// consistency checks.
     pub fn peek(&mut self, op: &Op<'_>, reply: &mut Vec<u8>) {
-        let stamp = self.replica.stamped();
+        let stamp = self.replica.last_timestamp();
         self.replica.read(op, stamp, reply);
     }
 
-    /// Goes on with what tables do in steps: frees what deleted collections have left, and works out the
-    /// digest that was asked for. False if there is nothing more to do.
-    pub(crate) fn work_off(&mut self) -> bool {
-        self.replica.work_off()
+    /// Performs one step of incremental table work: lazily freeing deleted collections and
+    /// computing a requested digest. Returns false if no work remains.
+    pub(crate) fn run_background_step(&mut self) -> bool {
+        self.replica.run_background_step()
     }
 
-    /// Some keys of eventual tables that were deleted, or have expired.
+    /// Scans the next part of the eventual tables and returns the deleted or expired keys that it
+    /// finds.
     pub(crate) fn take_deleted(&mut self, now: Now) -> Vec<(TableIndex, Vec<u8>)> {
         let tables = self.replica.tables();
         let deleted =
             |table: &TableIndex| tables.rule(*table).is_some() && tables.volatile(*table) > 0;
-        if !deleted(&self.farewells.table) || self.farewells.cursor == 0 {
-            let next = self.farewells.table.index() + 1;
+        if !deleted(&self.tombstone_sweep.table) || self.tombstone_sweep.cursor == 0 {
+            let next = self.tombstone_sweep.table.index() + 1;
             let Some(table) = TableIndex::all().chain(TableIndex::all()).skip(next).find(deleted)
             else {
                 return Vec::new();
             };
-            self.farewells = Sweep { table, cursor: 0 };
+            self.tombstone_sweep = SweepCursor { table, cursor: 0 };
         }
-        let stamp = self.stamp(now);
-        let Sweep { table, cursor } = self.farewells;
-        self.replica.look();
-        self.farewells.cursor = self.replica.sweep(table, cursor, EXPIRE_CELLS, stamp);
+        let stamp = self.timestamp(now);
+        let SweepCursor { table, cursor } = self.tombstone_sweep;
+        self.replica.clear_expired();
+        self.tombstone_sweep.cursor = self.replica.sweep(table, cursor, EXPIRE_CELLS, stamp);
         self.replica.expired().unwrap_or_default()
     }
 
-    /// Whether the last [`Partition::take_deleted`] reached the end of its table.
+    /// Returns whether the last [`Partition::take_deleted`] reached the end of its table.
     pub(crate) fn has_swept_deleted(&self) -> bool {
-        self.farewells.cursor == 0
+        self.tombstone_sweep.cursor == 0
     }
 
-    /// Whether so many proposals are unapplied that background removals should pause.
+    /// Returns whether the backlog of unapplied proposals is long enough to pause background
+    /// removals.
     pub(crate) fn has_long_backlog(&self) -> bool {
         self.journal.as_ref().is_some_and(|journal| journal.backlog() > EXPIRE_BACKLOG_MAX)
     }
 
-    /// How many steps of active expiry look at all keys once.
+    /// Returns the number of active expiry steps needed to scan all keys once.
     pub(crate) fn expiry_round(&self) -> usize {
         let tables = self.replica.tables();
         let volatile = TableIndex::all().filter(|table| tables.volatile(*table) > 0);
         volatile.map(|table| tables.len(table).div_ceil(EXPIRE_CELLS / 2)).sum()
     }
 
-    /// A step of active expiry: looks at about [`EXPIRE_CELLS`] cells of a table in which something
-    /// may expire, and removes what has. Tells how many that was and whether the partition holds
-    /// anything that may expire at all. Keys under a lock are left to their transaction.
+    /// Runs one step of active expiry over about [`EXPIRE_CELLS`] cells of a table with expiring
+    /// keys. Locked keys are skipped.
+    ///
+    /// Returns the number of removals, or `None` if no key can expire, this node is not the leader,
+    /// or the backlog is too long.
     pub(crate) fn expire_some(&mut self, now: Now) -> Option<usize> {
         if !self.is_led_here() || self.has_long_backlog() {
             return None;
@@ -632,11 +702,11 @@ impl<M: Machine> Partition<M> {
         if !volatile(&self.sweep.table) || self.sweep.cursor == 0 {
             let next = self.sweep.table.index() + 1;
             let table = TableIndex::all().chain(TableIndex::all()).skip(next).find(volatile)?;
-            self.sweep = Sweep { table, cursor: 0 };
+            self.sweep = SweepCursor { table, cursor: 0 };
         }
-        let stamp = self.stamp(now);
-        let Sweep { table, cursor } = self.sweep;
-        self.replica.look();
+        let stamp = self.timestamp(now);
+        let SweepCursor { table, cursor } = self.sweep;
+        self.replica.clear_expired();
         self.sweep.cursor = self.replica.sweep(table, cursor, EXPIRE_CELLS, stamp);
         let mut removed = 0;
         for (table, key) in self.replica.expired().into_iter().flatten() {
@@ -649,7 +719,7 @@ impl<M: Machine> Partition<M> {
                     Some(journal) => {
                         journal.propose(mutation, Completion::Nothing);
                         if let Some((pending, proposed)) = journal.pending() {
-                            pending.doubt(
+                            pending.mark_unknown(
                                 table,
                                 self.replica.tables().hasher().hash(&key),
                                 proposed,
@@ -667,15 +737,16 @@ impl<M: Machine> Partition<M> {
     #[cold]
     fn blocks(&self, op: &Op<'_>) -> bool {
         let access = M::access(op.head.code);
-        if access == Access::Read && !kept(Rule::ReadsWaitOnIntents)
-            || !kept(Rule::LocksAreAuthoritative)
+        if access == Access::Read && !enabled(Rule::ReadsWaitOnIntents)
+            || !enabled(Rule::LocksAreAuthoritative)
         {
             return false;
         }
         match M::scope(op.head.code) {
-            // What was acknowledged may still be an intent here, so even a glance waits for those.
-            Scope::Glance | Scope::Partition => {
-                self.locks.conflicts(None, &Claim { granule: Granule::Whole, access })
+            // An acknowledged write may still be an intent here, so even a `PartitionRead` operation must
+            // wait for intents.
+            Scope::PartitionRead | Scope::Partition => {
+                self.locks.conflicts(None, &LockRequest { key: LockKey::Whole, access })
             }
             Scope::Keys => {
                 let mut blocked = false;
@@ -687,17 +758,23 @@ impl<M: Machine> Partition<M> {
         }
     }
 
-    /// Queues a single operation that [`Partition::execute`] refused. The Bucket keeps it and runs
-    /// it by [`Partition::granted`].
-    pub fn wait(&mut self, ticket: Ticket, claims: Vec<Claim>, effects: &mut Vec<PartitionEffect>) {
+    /// Queues a single operation that [`Partition::execute`] reported as blocked. The Bucket stores
+    /// the operation and later runs it through [`Partition::granted`].
+    pub fn wait(
+        &mut self,
+        ticket: Ticket,
+        claims: Vec<LockRequest>,
+        effects: &mut Vec<PartitionEffect>,
+    ) {
         self.clock += 1;
-        // A tie that no Coordinator's sequence takes, so that no two ages are equal.
+        // Coordinator sequence numbers never set the top bit, so this tie-breaker keeps all ages
+        // distinct.
         let age = Age { time: self.clock, node: self.node, tie: (1 << 63) | ticket.0 };
         self.queue(ticket, age, None, claims, WaitingRequest::Op, effects);
     }
 
-    /// The lock manager says that the request has its turn. For a single operation `op` gives it
-    /// and its waiter; tells what became of that.
+    /// Resumes the request that the lock manager has granted. For a single operation, `op` supplies
+    /// the operation and its waiter, and the result is returned.
     pub fn granted(
         &mut self,
         ticket: Ticket,
@@ -705,15 +782,16 @@ impl<M: Machine> Partition<M> {
         now: Now,
         reply: &mut Vec<u8>,
         effects: &mut Vec<PartitionEffect>,
-    ) -> Option<Took> {
-        // A request cancelled meanwhile has told the lock manager so.
+    ) -> Option<ExecuteStatus> {
+        // The request may have been cancelled meanwhile. The lock manager has then already been
+        // notified.
         let QueuedRequest { claims, waiting } = self.queued.remove(&ticket)?;
         let mut took = None;
         match waiting {
             WaitingRequest::Op => {
-                let calm = self.locks.waited(&claims);
+                let uncontended = self.locks.remove_waiter(&claims);
                 took = op.map(|(op, waiter)| self.run(op, now, waiter, false, reply));
-                self.forget(calm, effects);
+                self.report_uncontended(uncontended, effects);
             }
             WaitingRequest::Lock(lock) => {
                 self.hold_granted(lock.txn, lock.age, claims, Some(self.term), now, effects);
@@ -731,14 +809,16 @@ impl<M: Machine> Partition<M> {
         took
     }
 
-    /// Sets the locks of a transaction that has waited for them. Before it is noted that it waits
-    /// no more: a request that came meanwhile, and waits for the whole partition by waiting for a
-    /// key, goes on waiting for this holder of it, so the lock manager must not forget that.
+    /// Takes the locks of a transaction that has waited for them, then removes it from the waiters.
+    ///
+    /// The order matters. A whole-partition request that arrived meanwhile may be waiting on one of
+    /// these keys. It must keep waiting for the new holder, so the key must not be reported as
+    /// uncontended.
     fn hold_granted(
         &mut self,
         txn: TxnId,
         age: Age,
-        claims: Vec<Claim>,
+        claims: Vec<LockRequest>,
         unlogged: Option<Term>,
         now: Now,
         effects: &mut Vec<PartitionEffect>,
@@ -746,36 +826,38 @@ impl<M: Machine> Partition<M> {
         self.tickets.remove(&txn);
         self.hold(txn, age, claims, unlogged, now.mono);
         let claims = self.held.get(&txn).map_or(&[][..], |held| &held.claims);
-        let calm = self.locks.waited(claims);
-        self.forget(calm, effects);
+        let uncontended = self.locks.remove_waiter(claims);
+        self.report_uncontended(uncontended, effects);
     }
 
-    /// Gives up a waiting single operation.
+    /// Cancels a request that is queued at the lock manager.
     pub(crate) fn cancel(&mut self, ticket: Ticket, effects: &mut Vec<PartitionEffect>) {
         let Some(queued) = self.queued.remove(&ticket) else { return };
-        let calm = self.locks.waited(&queued.claims);
+        let uncontended = self.locks.remove_waiter(&queued.claims);
         effects.push(PartitionEffect::Locks(ToLocks::Cancel { ticket, partition: self.id }));
-        self.forget(calm, effects);
+        self.report_uncontended(uncontended, effects);
     }
 
-    /// This node leads the partition from now on, in `term`: what is locked is what the log says.
-    fn take_office(&mut self, term: Term, now: Now) {
+    /// Becomes leader in `term` and rebuilds the locks from the logged intents.
+    fn become_leader(&mut self, term: Term, now: Now) {
         self.term = term;
         if self.replica.tables().eventual().is_some() {
-            // Other copies may have heard of writes that a loss of power took from this log. Their numbers
-            // were times, and are not given again, whatever the clock says now.
-            let stamped = self.replica.stamped().0;
-            self.stamps.pass(Millis(stamped.saturating_add(UNSYNCED_MS)));
+            // Other replicas may have received writes that a power failure removed from this log.
+            // Their version numbers derive from timestamps, so skip past those timestamps
+            // regardless of the wall clock.
+            let stamped = self.replica.last_timestamp().0;
+            self.hybrid_clock.advance_past(Millis(stamped.saturating_add(UNSYNCED_MS)));
         }
-        self.listen();
-        if let Some(news) = self.replica.tables_mut().news_mut() {
-            // What an earlier leader has not told is not known.
-            news.tell_all(TableIndex::default());
+        self.update_event_recording();
+        if let Some(news) = self.replica.tables_mut().events_mut() {
+            // The previous leader may have left events unsent, so report that any key may have
+            // changed.
+            news.record_table_change(TableIndex::default());
         }
-        // Versions of one term are never those of another.
-        self.replica.watch_from(Incarnation(term.0 << 12));
-        *self.replica.waiters_mut() = Waiters::of_new_leader(self.stamp(now));
-        let locked: Vec<(TxnId, Age, Vec<Claim>)> = self
+        // Watch versions from different terms must never be equal.
+        self.replica.reset_watches(Incarnation(term.0 << 12));
+        *self.replica.waiters_mut() = Waiters::of_new_leader(self.timestamp(now));
+        let locked: Vec<(TxnId, Age, Vec<LockRequest>)> = self
             .replica
             .intents()
             .iter()
@@ -784,20 +866,21 @@ impl<M: Machine> Partition<M> {
         self.inherited = locked.iter().map(|(txn, ..)| *txn).collect();
         for (txn, age, claims) in locked {
             self.clock = self.clock.max(age.time);
-            match self.replica.knowledge(txn) {
-                // This replica has applied it in an earlier office, or is a copy of one that had.
-                Some(Knowledge::Committed) => self.mark(txn, Verdict::Commit),
+            match self.replica.txn_status(txn) {
+                // This replica applied the intent as leader of an earlier term, or was restored
+                // from a snapshot of a replica that did.
+                Some(TxnStatus::Committed) => self.queue_marker(txn, Decision::Commit),
                 _ => {
                     self.hold(txn, age, claims, None, 0);
-                    // What the last leader has told the Coordinator is not known.
+                    // The previous leader may not have sent its replies to the Coordinator.
                     self.cast_vote(txn, true);
                 }
             }
         }
     }
 
-    /// This node leads the partition no more: everything that only a leader knows is given up.
-    fn leave_office(&mut self, effects: &mut Vec<PartitionEffect>) {
+    /// Discards all leader-only state after this node loses leadership.
+    fn step_down(&mut self, effects: &mut Vec<PartitionEffect>) {
         let waiting: Vec<Ticket> = self.queued.keys().copied().collect();
         for ticket in waiting {
             self.cancel(ticket, effects);
@@ -806,29 +889,29 @@ impl<M: Machine> Partition<M> {
         for txn in holding {
             self.release(txn, effects);
         }
-        self.replica.tables_mut().hear(false);
+        self.replica.tables_mut().record_events(false);
         self.replica.abandon_backup();
         *self.replica.waiters_mut() = Waiters::default();
         self.tickets.clear();
         self.exchange = VoteExchange::default();
-        self.inquiries.clear();
+        self.status_queries.clear();
         self.polls.clear();
         self.confirmations.clear();
         self.inherited.clear();
-        self.aged.clear();
+        self.intent_timers.clear();
         for deferred in std::mem::take(&mut self.deferred) {
             self.refuse(deferred.txn(), effects);
         }
     }
 
-    /// Tells a Coordinator that its request was not taken.
+    /// Notifies the Coordinator that its request was not accepted.
     fn refuse(&self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
-        let refused = ToCoordinator::NotLed { txn, partition: self.id };
+        let refused = ToCoordinator::NotLeader { txn, partition: self.id };
         effects.push(PartitionEffect::Coordinator(txn.node, refused));
     }
 
-    fn conflict(&self, txn: TxnId, claims: &[Claim]) -> bool {
-        kept(Rule::LocksAreAuthoritative)
+    fn conflict(&self, txn: TxnId, claims: &[LockRequest]) -> bool {
+        enabled(Rule::LocksAreAuthoritative)
             && claims.iter().any(|claim| self.locks.conflicts(Some(txn), claim))
     }
 
@@ -836,14 +919,15 @@ impl<M: Machine> Partition<M> {
         &mut self,
         txn: TxnId,
         age: Age,
-        claims: Vec<Claim>,
+        claims: Vec<LockRequest>,
         unlogged: Option<Term>,
         since: u64,
     ) {
         for claim in &claims {
             self.locks.hold(claim, txn, age);
         }
-        let replaced = self.held.insert(txn, LockOwner { claims, unlogged, since, moment: None });
+        let replaced =
+            self.held.insert(txn, LockOwner { claims, unlogged, since, scan_timestamp: None });
         assert!(replaced.is_none(), "a transaction locks a partition once");
     }
 
@@ -852,40 +936,45 @@ impl<M: Machine> Partition<M> {
         ticket: Ticket,
         age: Age,
         owner: Option<TxnId>,
-        claims: Vec<Claim>,
+        claims: Vec<LockRequest>,
         waiting: WaitingRequest,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        let holders = self.locks.wait(&claims);
+        let holders = self.locks.add_waiter(&claims);
         if let Some(txn) = owner {
             self.tickets.insert(txn, ticket);
         }
         let acquire =
-            Acquire { ticket, partition: self.id, age, owner, claims: claims.clone(), holders };
+            Acquire { ticket, partition: self.id, age, owner, locks: claims.clone(), holders };
         self.queued.insert(ticket, QueuedRequest { claims, waiting });
         effects.push(PartitionEffect::Locks(ToLocks::Acquire(acquire)));
     }
 
-    /// Gives up all that a transaction holds or waits for here.
+    /// Releases a transaction's locks and cancels its queued request, if any.
     fn release(&mut self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
         self.busy.remove(&txn);
         if let Some(ticket) = self.tickets.remove(&txn) {
             self.cancel(ticket, effects);
         }
         if let Some(held) = self.held.remove(&txn) {
-            self.unmark(held.claims, txn, effects);
+            self.release_claims(held.claims, txn, effects);
         }
     }
 
-    fn unmark(&mut self, claims: Vec<Claim>, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
-        let (mut contended, mut calm) = (Vec::new(), Vec::new());
-        for Claim { granule, .. } in claims {
-            match self.locks.release(&granule, txn) {
-                Released::Quietly => {}
-                Released::Contended => contended.push(granule),
+    fn release_claims(
+        &mut self,
+        claims: Vec<LockRequest>,
+        txn: TxnId,
+        effects: &mut Vec<PartitionEffect>,
+    ) {
+        let (mut contended, mut uncontended) = (Vec::new(), Vec::new());
+        for LockRequest { key, .. } in claims {
+            match self.locks.release(&key, txn) {
+                Released::Untracked => {}
+                Released::Contended => contended.push(key),
                 Released::LastOfContended => {
-                    contended.push(granule.clone());
-                    calm.push(granule);
+                    contended.push(key.clone());
+                    uncontended.push(key);
                 }
             }
         }
@@ -893,16 +982,16 @@ impl<M: Machine> Partition<M> {
             let (partition, granules) = (self.id, contended);
             effects.push(PartitionEffect::Locks(ToLocks::Released { partition, granules, txn }));
         }
-        self.forget(calm, effects);
+        self.report_uncontended(uncontended, effects);
     }
 
-    fn forget(&self, calm: Vec<Granule>, effects: &mut Vec<PartitionEffect>) {
-        if !calm.is_empty() {
-            let (partition, granules) = (self.id, calm);
+    fn report_uncontended(&self, uncontended: Vec<LockKey>, effects: &mut Vec<PartitionEffect>) {
+        if !uncontended.is_empty() {
+            let (partition, granules) = (self.id, uncontended);
             effects.push(PartitionEffect::Locks(ToLocks::Uncontended { partition, granules }));
         }
     }
 }
 
 #[cfg(test)]
-mod scripts;
+mod golden;

@@ -1,30 +1,30 @@
-//! What keys will hold once the log has caught up with what was proposed.
+//! The values that keys will have once all proposed mutations are applied.
 //!
-//! A script runs at the leader before its effects are logged, so it has to see all that was proposed before
-//! it. What an earlier script leaves in a key is known. What another operation leaves is not known before it is
-//! applied, and a script that meets such a key goes the way of a transaction. Only a partition that runs
-//! scripts or measures bundles keeps this.
+//! A script runs on the leader before its effects are logged, so it must see all earlier proposals.
+//! The values that an earlier script writes are known. The result of any other operation is unknown
+//! until it is applied, and a script that touches such a key falls back to a transaction. A
+//! partition tracks this only while it runs scripts or measures transaction batches.
 
 use hashbrown::HashMap;
 use quorate_base::ids::TableIndex;
 use quorate_batch::Op;
-use quorate_batch::machine::{Machine, Scope};
+use quorate_batch::machine::{Scope, StateMachine};
 use quorate_store::key_state::HeldValue;
 use quorate_store::tables::{Access, KeyHasher, KeyRef};
-use quorate_txn::protocol::{Claim, Granule};
+use quorate_txn::protocol::{LockKey, LockRequest};
 
-/// Keys are not looked through while there are fewer.
+/// The smallest number of tracked keys at which a lookup prunes applied writes.
 const SWEEP_KEYS_MIN: usize = 256;
 
-/// After so many ticks without a script nothing is kept any more.
+/// The number of ticks without a lookup after which tracking stops.
 const IDLE_TICKS_MAX: u32 = 100;
 
-/// The keys of mutations that are proposed. Mutations are counted as the journal counts them.
+/// The keys that unapplied proposals affect. Mutation counts match those of the proposal pipeline.
 #[derive(Debug)]
 pub(super) struct PendingWrites {
-    /// Looked up by hash only: no order of it is ever seen.
+    /// The pending write for each table and key hash. Iteration order is never observable.
     keys: HashMap<(TableIndex, u64), PendingWrite, foldhash::fast::FixedState>,
-    /// Any key may change until so many mutations are applied.
+    /// The number of mutations that must be applied before any key's value is predictable.
     fence: u64,
     sweep_at: usize,
     idle_ticks: u32,
@@ -32,78 +32,78 @@ pub(super) struct PendingWrites {
 
 #[derive(Debug)]
 struct PendingWrite {
-    /// The tables have it once so many mutations are applied.
+    /// The number of applied mutations at which the tables contain this write.
     until: u64,
-    /// The key and what it will hold, if that is known.
+    /// The key and its future value, if the value is known.
     outcome: Option<(Box<[u8]>, Option<HeldValue>)>,
 }
 
-/// What a key will hold.
-pub(super) enum Prospect<'a> {
-    /// What the tables have.
+/// The value that a key will have once all proposals are applied.
+pub(super) enum PendingValue<'a> {
+    /// No write is pending, so the tables have the final value.
     Applied,
-    /// This.
+    /// A pending write will leave this value, or delete the key if it is `None`.
     Known(&'a Option<HeldValue>),
-    /// It cannot be told yet.
+    /// The value is unknown until the pending write is applied.
     Unknown,
 }
 
 impl PendingWrites {
-    /// Begins when so many mutations were `proposed`, of which nothing is known.
+    /// Starts tracking after `proposed` mutations, whose effects are treated as unknown.
     pub(super) fn new(proposed: u64) -> PendingWrites {
         let keys = HashMap::default();
         PendingWrites { keys, fence: proposed, sweep_at: SWEEP_KEYS_MIN, idle_ticks: 0 }
     }
 
-    /// What a key will hold, where so many mutations are `settled`.
-    pub(super) fn prospect(&mut self, key: KeyRef<'_>, settled: u64) -> Prospect<'_> {
+    /// Returns a key's future value, given that `settled` mutations have been applied.
+    pub(super) fn pending_value(&mut self, key: KeyRef<'_>, settled: u64) -> PendingValue<'_> {
         self.idle_ticks = 0;
         if self.keys.len() >= self.sweep_at {
             self.sweep(settled);
         }
         if self.fence > settled {
-            return Prospect::Unknown;
+            return PendingValue::Unknown;
         }
         let write = self.keys.get(&(key.table, key.hash)).filter(|write| write.until > settled);
         match write.map(|write| &write.outcome) {
-            None => Prospect::Applied,
-            Some(Some((name, held))) if **name == *key.name => Prospect::Known(held),
-            Some(_) => Prospect::Unknown,
+            None => PendingValue::Applied,
+            Some(Some((name, held))) if **name == *key.name => PendingValue::Known(held),
+            Some(_) => PendingValue::Unknown,
         }
     }
 
-    /// A script has left this in a key.
-    pub(super) fn know(&mut self, key: KeyRef<'_>, held: Option<HeldValue>, until: u64) {
+    /// Records the value that a script has written to a key.
+    pub(super) fn record_value(&mut self, key: KeyRef<'_>, held: Option<HeldValue>, until: u64) {
         let outcome = Some((key.name.into(), held));
         self.keys.insert((key.table, key.hash), PendingWrite { until, outcome });
     }
 
-    /// Something else was proposed for a key.
-    pub(super) fn doubt(&mut self, table: TableIndex, hash: u64, until: u64) {
+    /// Records that a mutation with an unknown result was proposed for a key.
+    pub(super) fn mark_unknown(&mut self, table: TableIndex, hash: u64, until: u64) {
         self.keys.insert((table, hash), PendingWrite { until, outcome: None });
     }
 
-    /// An operation was proposed. One that reads counts too: it runs at a later stamp than a script that is
-    /// proposed behind it, and may tell of a key that it has expired.
+    /// Marks the keys of a proposed operation as unknown. This includes reads: a read runs at a
+    /// later timestamp than a script proposed after it, and may report a key as expired.
     #[cold]
-    pub(super) fn note<M: Machine>(&mut self, op: &Op<'_>, hasher: KeyHasher, until: u64) {
+    pub(super) fn note<M: StateMachine>(&mut self, op: &Op<'_>, hasher: KeyHasher, until: u64) {
         if M::scope(op.head.code) == Scope::Partition && M::access(op.head.code) == Access::Write {
             self.fence = until;
         }
-        M::keys(op, &mut |table, key| self.doubt(table, hasher.hash(key), until));
+        M::keys(op, &mut |table, key| self.mark_unknown(table, hasher.hash(key), until));
     }
 
-    /// A transaction was proposed that holds no locks on what it claims.
-    pub(super) fn note_claims(&mut self, claims: &[Claim], hasher: KeyHasher, until: u64) {
+    /// Marks the keys of a proposed transaction that holds no locks as unknown.
+    pub(super) fn note_claims(&mut self, claims: &[LockRequest], hasher: KeyHasher, until: u64) {
         for claim in claims {
-            match &claim.granule {
-                Granule::Key(table, key) => self.doubt(*table, hasher.hash(key), until),
-                Granule::Whole => self.fence = until,
+            match &claim.key {
+                LockKey::Key(table, key) => self.mark_unknown(*table, hasher.hash(key), until),
+                LockKey::Whole => self.fence = until,
             }
         }
     }
 
-    /// Regular upkeep. Tells whether scripts still ask.
+    /// Prunes applied writes. Returns whether the tracker has been used recently.
     pub(super) fn tick(&mut self, settled: u64) -> bool {
         self.sweep(settled);
         self.idle_ticks += 1;

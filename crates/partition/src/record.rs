@@ -1,76 +1,78 @@
-//! One entry of a partition's log, in bytes.
+//! The binary format of a partition's log entries.
 //!
-//! An entry is a stamp and mutations in order: whatever a leader had to propose when it proposed,
-//! applied as a whole and at one moment. Numbers are little-endian.
+//! An entry contains a timestamp and the ordered mutations that the leader batched into one
+//! proposal. It is applied as a whole, at that timestamp. Numbers are little-endian.
 //!
 //! ```text
-//! | version | stamp  | section | section | ..
-//! | 1 byte  | 8      |
+//! | version | timestamp | section | section | ..
+//! | 1 byte  | 8         |
 //!
-//!   version: seven bits, above them whether the entry is to be synced whatever its table says
+//!   version: the low seven bits; the top bit forces a sync regardless of the table's durability
 //!
-//!   section: | kind, 1 | bytes, 4 | what the kind says |
+//!   section: | kind, 1 | length, 4 | content |
 //!      runs: | arguments, 4 | operations, 4 | ends | heads | argument bytes |
-//!     marks: | transaction, 22 | committed, 1 | ..
+//!   markers: | transaction, 22 | committed, 1 | ..
 //! ```
 //!
-//! Nearly everything in a log is single operations, so consecutive ones are one section, laid out
-//! as a [`quorate_batch::Batch`] is: it is read back by copying the ends and the heads, and
-//! the arguments are used where they lie. Any other mutation is a section of its own. Marks,
-//! the outcomes that the leader has learnt since its last entry, come before all others.
+//! Most mutations are single operations, so consecutive operations share one section with the
+//! layout of a [`quorate_batch::Batch`]. Decoding copies only the argument end offsets and the
+//! operation heads; the arguments are used in place. Every other mutation has its own section. The
+//! first section holds the outcome markers, if the leader has learnt any transaction outcomes since
+//! its previous entry.
 //!
-//! What is read is not believed: an entry that was damaged, or written by a version that knows
-//! more than this one, is an error and never a panic. It says nothing about *where* a log may be
-//! cut; that is the log's business, which has checksums.
+//! Decoding validates its input. An entry that is corrupt, or was written by a newer version,
+//! causes an error and never a panic. The error does not indicate where the log may be truncated;
+//! the WAL decides that from its checksums.
 
 use bytes::Bytes;
 use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, TableIndex, TxnId};
-use quorate_batch::runs::{RUNS_BYTES, Runs};
+use quorate_batch::encoded_ops::{EncodedOps, OPS_HEADER_BYTES};
 use quorate_batch::{END_BYTES, HEAD_BYTES, Op, put_end, put_head};
 use quorate_store::pages::Damaged;
-use quorate_txn::protocol::{Claim, Participants, Prepare, Prepared, Verdict};
-use quorate_txn::share::{self, PreparedShare, TXN_BYTES, put_txn, read_txn};
+use quorate_txn::prepared_part::{self, PreparedPart, TXN_BYTES, put_txn, read_txn};
+use quorate_txn::protocol::{Decision, LockRequest, Participants, Prepare, Prepared};
 
-/// The format of an entry, its first byte.
+/// The format version, stored in an entry's first byte.
 const VERSION: u8 = 4;
 /// The previous version. It has the same layout, but its commands ran without some limits: see
 /// [`quorate_store::tables::Tables::replays_legacy_entry`].
 const LEGACY_VERSION: u8 = 3;
-/// In the first byte: the entry counts only once it is synced ([`must_sync`]).
+/// The flag in the first byte that requires the entry to be synced before it is acknowledged
+/// ([`must_sync`]).
 const SYNCED: u8 = 1 << 7;
 /// Bytes before the first section.
 const PREFIX_BYTES: usize = 9;
-/// Bytes of a section before its content.
+/// The size of a section header in bytes.
 const SECTION_BYTES: usize = 5;
 
-/// Bytes of a mark.
-const MARK_BYTES: usize = TXN_BYTES + 1;
+/// The size of an outcome marker in bytes.
+const MARKER_BYTES: usize = TXN_BYTES + 1;
 
-/// An outcome that the leader has acted on, for the other replicas.
+/// A transaction outcome that the leader has already acted on, to be logged for the other replicas.
 #[derive(Debug)]
-pub struct OutcomeMark {
+pub struct OutcomeMarker {
     /// The transaction.
     pub txn: TxnId,
-    /// How it has ended.
-    pub verdict: Verdict,
-    /// Whether it counts only once it is synced.
+    /// Whether the transaction committed or aborted.
+    pub verdict: Decision,
+    /// Whether the entry with this marker must be synced before it is acknowledged.
     pub synced: bool,
-    /// The participants that are told once it is in the log. They are not written down.
+    /// The participants to notify once the marker is logged. This field is not encoded.
     pub confirm_to: Participants,
 }
 
-/// Marks as an entry holds them.
+/// The encoded outcome markers of an entry.
 #[derive(Clone, Copy, Debug)]
-pub struct OutcomeMarks<'a>(&'a [[u8; MARK_BYTES]]);
+pub struct OutcomeMarkers<'a>(&'a [[u8; MARKER_BYTES]]);
 
-impl OutcomeMarks<'_> {
-    /// Each of them, in order.
-    pub fn iter(&self) -> impl Iterator<Item = (TxnId, Verdict)> {
+impl OutcomeMarkers<'_> {
+    /// Decodes the markers in order.
+    pub fn iter(&self) -> impl Iterator<Item = (TxnId, Decision)> {
         self.0.iter().filter_map(|mark| read_outcome(mark))
     }
 }
 
-/// What a section holds.
+/// The type tag of a section.
 #[derive(Clone, Copy)]
 enum SectionKind {
     Runs = 1,
@@ -84,13 +86,14 @@ enum SectionKind {
     Floors = 9,
 }
 
-/// Gathers mutations for the next entry. Recycled: [`EntryWriter::take`] leaves it empty, with its
-/// buffers.
+/// A builder that collects mutations for the next entry. It is reusable: [`EntryWriter::take`]
+/// empties it but retains its buffers.
 #[derive(Debug, Default)]
 pub struct EntryWriter {
-    /// Sections that are complete.
+    /// The completed sections.
     sections: Vec<u8>,
-    /// The section of runs that is open: argument bytes, ends and heads as they are written.
+    /// The argument bytes of the open section of single operations. `ends` and `heads` hold that
+    /// section's encoded end offsets and operation heads.
     data: Vec<u8>,
     ends: Vec<u8>,
     heads: Vec<u8>,
@@ -98,8 +101,8 @@ pub struct EntryWriter {
     synced: bool,
 }
 
-/// Whether an entry is to be synced before it counts, also where its table would not ask for that:
-/// it holds a step of a transaction that changes tables which do.
+/// Returns whether an entry must be synced before it is acknowledged, even if its table does not
+/// require that. Such an entry belongs to a transaction that also writes to a table that does.
 pub fn must_sync(entry: &[u8]) -> bool {
     entry.first().is_some_and(|version| version & SYNCED != 0)
 }
@@ -109,39 +112,39 @@ pub(crate) fn is_legacy(entry: &[u8]) -> bool {
     entry.first().is_some_and(|version| version & !SYNCED == LEGACY_VERSION)
 }
 
-/// Bytes of each buffer that a writer keeps for its next entry.
-const BUFFER_BYTES_KEPT: usize = 1 << 20;
+/// The capacity in bytes that each of a writer's buffers retains for the next entry.
+const BUFFER_BYTES_RETAINED: usize = 1 << 20;
 
 impl EntryWriter {
-    /// A writer that holds nothing.
+    /// Creates an empty writer.
     pub fn new() -> EntryWriter {
         EntryWriter::default()
     }
 
-    /// Whether it holds no mutation.
+    /// Returns whether the writer contains no mutations.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.mutations == 0
     }
 
-    /// How many mutations it holds.
+    /// Returns the number of mutations in the writer.
     #[inline]
     #[cfg(test)]
     pub(crate) fn mutations(&self) -> usize {
         self.mutations
     }
 
-    /// Bytes of the entry that [`EntryWriter::take`] would make now.
+    /// Returns the size in bytes of the entry that [`EntryWriter::take`] would produce now.
     #[inline]
     pub fn bytes(&self) -> usize {
         let open = match self.heads.len() {
             0 => 0,
-            heads => SECTION_BYTES + RUNS_BYTES + self.data.len() + self.ends.len() + heads,
+            heads => SECTION_BYTES + OPS_HEADER_BYTES + self.data.len() + self.ends.len() + heads,
         };
         PREFIX_BYTES + self.sections.len() + open
     }
 
-    /// A single operation.
+    /// Appends a single operation.
     #[inline]
     pub fn run(&mut self, op: &Op<'_>) {
         let start = self.data.len() as u32;
@@ -151,7 +154,7 @@ impl EntryWriter {
         self.mutations += 1;
     }
 
-    /// An item whose time has come is to be removed.
+    /// Appends the removal of an expired item.
     pub fn expire(&mut self, table: TableIndex, key: &[u8]) {
         self.section(SectionKind::Expire, |out| {
             out.push(table.into());
@@ -159,11 +162,14 @@ impl EntryWriter {
         });
     }
 
-    /// A transaction's share becomes an intent that keeps the claims locked.
-    pub fn prepare(&mut self, prepare: &Prepare, claims: &[Claim]) {
+    /// Appends a prepare, which creates an intent that keeps `claims` locked.
+    pub fn prepare(&mut self, prepare: &Prepare, claims: &[LockRequest]) {
         if let Prepared::Share(share) = &prepare.work {
-            // Watched keys are among the claims; whether they have changed was asked before.
-            self.section(SectionKind::Share, |out| share::put(out, prepare, &share.batch, claims));
+            // Watched keys are included in `claims`. Their versions were checked earlier and need
+            // not be logged.
+            self.section(SectionKind::Share, |out| {
+                prepared_part::put(out, prepare, &share.batch, claims)
+            });
             return;
         }
         self.section(SectionKind::Prepare, |out| {
@@ -172,18 +178,18 @@ impl EntryWriter {
         });
     }
 
-    /// A transaction ends.
-    pub fn decide(&mut self, txn: TxnId, verdict: Verdict) {
+    /// Appends the decision to commit or abort a transaction.
+    pub fn decide(&mut self, txn: TxnId, verdict: Decision) {
         self.section(SectionKind::Decide, |out| put_outcome(out, txn, verdict));
     }
 
-    /// A participant has applied commits that are remembered here.
+    /// Appends a participant's confirmation that it has logged these commits.
     pub fn applied(&mut self, txns: &[TxnId], from: PartitionId) {
         self.confirmations(SectionKind::Applied, txns, from);
     }
 
-    /// The same of all commits below these floors.
-    pub fn floors(&mut self, floors: &[TxnId], from: PartitionId) {
+    /// Appends a participant's confirmation of all commits below these low watermarks.
+    pub fn low_watermarks(&mut self, floors: &[TxnId], from: PartitionId) {
         self.confirmations(SectionKind::Floors, floors, from);
     }
 
@@ -194,27 +200,28 @@ impl EntryWriter {
         });
     }
 
-    /// A node began a life: nothing of its earlier ones may prepare any more.
-    pub fn began(&mut self, node: NodeId, life: Incarnation) {
+    /// Appends a node's new incarnation. Transactions of its earlier incarnations can then no
+    /// longer prepare.
+    pub fn new_incarnation(&mut self, node: NodeId, life: Incarnation) {
         self.section(SectionKind::Began, |out| {
             out.extend_from_slice(&node.0.to_le_bytes());
             out.extend_from_slice(&life.0.to_le_bytes());
         });
     }
 
-    /// The entry under way is to be synced before it counts.
+    /// Requires the open entry to be synced before it is acknowledged.
     pub fn sync(&mut self) {
         self.synced = true;
     }
 
-    /// The entry of all mutations since the last one, to be applied at `stamp`.
+    /// Returns an entry with all mutations appended since the last call, to be applied at `stamp`.
     pub fn take(&mut self, stamp: Millis) -> Bytes {
-        self.take_behind(&[], stamp)
+        self.take_with_markers(&[], stamp)
     }
 
-    /// The same, with marks at its head.
-    pub fn take_behind(&mut self, marks: &[OutcomeMark], stamp: Millis) -> Bytes {
-        let marks_bytes = marks.len() * MARK_BYTES;
+    /// Returns an entry with `marks` followed by all appended mutations, to be applied at `stamp`.
+    pub fn take_with_markers(&mut self, marks: &[OutcomeMarker], stamp: Millis) -> Bytes {
+        let marks_bytes = marks.len() * MARKER_BYTES;
         let section_bytes = if marks.is_empty() { 0 } else { SECTION_BYTES + marks_bytes };
         let mut entry = Vec::with_capacity(self.bytes() + section_bytes);
         let synced = std::mem::take(&mut self.synced) || marks.iter().any(|mark| mark.synced);
@@ -227,7 +234,7 @@ impl EntryWriter {
         }
         entry.extend_from_slice(&self.sections);
         self.sections.clear();
-        self.sections.shrink_to(BUFFER_BYTES_KEPT);
+        self.sections.shrink_to(BUFFER_BYTES_RETAINED);
         self.close_runs_into(&mut entry);
         self.mutations = 0;
         Bytes::from(entry)
@@ -246,12 +253,12 @@ impl EntryWriter {
         self.mutations += 1;
     }
 
-    /// Ends the open section of runs, if there is one.
+    /// Writes the open section of single operations to `out`, if there is one.
     fn close_runs_into(&mut self, out: &mut Vec<u8>) {
         if self.heads.is_empty() {
             return;
         }
-        let bytes = RUNS_BYTES + self.data.len() + self.ends.len() + self.heads.len();
+        let bytes = OPS_HEADER_BYTES + self.data.len() + self.ends.len() + self.heads.len();
         out.push(SectionKind::Runs as u8);
         out.extend_from_slice(&(bytes as u32).to_le_bytes());
         out.extend_from_slice(&((self.ends.len() / END_BYTES) as u32).to_le_bytes());
@@ -259,12 +266,12 @@ impl EntryWriter {
         for part in [&mut self.ends, &mut self.heads, &mut self.data] {
             out.extend_from_slice(part);
             part.clear();
-            part.shrink_to(BUFFER_BYTES_KEPT);
+            part.shrink_to(BUFFER_BYTES_RETAINED);
         }
     }
 }
 
-/// An entry being read.
+/// A decoder for one log entry.
 #[derive(Clone, Debug)]
 pub struct Entry<'a> {
     entry: &'a [u8],
@@ -272,31 +279,31 @@ pub struct Entry<'a> {
     stamp: Millis,
 }
 
-/// A part of an entry.
+/// A decoded section of an entry.
 #[derive(Debug)]
 pub enum Section<'a> {
-    /// Single operations, to be laid out by [`Runs::read`].
-    Runs(Runs<'a>),
-    /// An item whose time has come.
+    /// Single operations, as parsed by [`Runs::read`].
+    Runs(EncodedOps<'a>),
+    /// The removal of an expired item.
     Expire(TableIndex, &'a [u8]),
-    /// A transaction's share of operations, and what it keeps locked.
-    Share(PreparedShare<'a>),
-    /// One that is not of operations alone.
-    Prepare(Box<Prepare>, Vec<Claim>),
-    /// Outcomes that are certain.
-    Marks(OutcomeMarks<'a>),
-    /// A transaction's end, unless an earlier record stands against it.
-    Decide(TxnId, Verdict),
-    /// A participant's confirmations.
+    /// A prepared transaction part that consists of operations, with the keys that it locks.
+    Share(PreparedPart<'a>),
+    /// A prepare that carries computed key values, with the keys that it locks.
+    Prepare(Box<Prepare>, Vec<LockRequest>),
+    /// Transaction outcomes that are already certain.
+    Marks(OutcomeMarkers<'a>),
+    /// A decision on a transaction. An earlier record of the transaction takes precedence.
+    Decide(TxnId, Decision),
+    /// Commits that a participant has confirmed individually.
     Applied(Vec<TxnId>, PartitionId),
-    /// A participant's floors.
+    /// Low watermarks below which a participant has confirmed all commits.
     Floors(Vec<TxnId>, PartitionId),
-    /// A node's new life.
+    /// A node's new incarnation.
     Began(NodeId, Incarnation),
 }
 
 impl<'a> Entry<'a> {
-    /// Begins to read an entry.
+    /// Validates an entry's prefix and returns a decoder for its sections.
     pub fn read(entry: &'a [u8]) -> Result<Entry<'a>, Damaged> {
         let Some((&[version, ref stamp @ ..], _)) = entry.split_first_chunk::<PREFIX_BYTES>()
         else {
@@ -309,17 +316,17 @@ impl<'a> Entry<'a> {
         Ok(Entry { entry, at: PREFIX_BYTES, stamp: Millis(u64::from_le_bytes(*stamp)) })
     }
 
-    /// The moment at which its mutations are applied.
+    /// Returns the timestamp at which the entry's mutations are applied.
     pub fn stamp(&self) -> Millis {
         self.stamp
     }
 
-    /// Where the next section begins.
+    /// Returns the byte offset of the next section.
     pub fn at(&self) -> usize {
         self.at
     }
 
-    /// The next section, `None` at the end.
+    /// Decodes the next section, or returns `None` at the end of the entry.
     pub fn next_section(&mut self) -> Result<Option<Section<'a>>, Damaged> {
         let at = self.at;
         let rest = &self.entry[at..];
@@ -335,13 +342,15 @@ impl<'a> Entry<'a> {
         let content = rest.get(..bytes).ok_or_else(|| damaged("a section past the end"))?;
         self.at = at + SECTION_BYTES + bytes;
         let section = match kind {
-            kind if kind == SectionKind::Runs as u8 => Runs::read(content, at).map(Section::Runs),
+            kind if kind == SectionKind::Runs as u8 => {
+                EncodedOps::read(content, at).map(Section::Runs)
+            }
             kind if kind == SectionKind::Expire as u8 => read_expire(content),
             kind if kind == SectionKind::Prepare as u8 => read_prepare(content),
             kind if kind == SectionKind::Decide as u8 => {
                 read_outcome(content).map(|(txn, verdict)| Section::Decide(txn, verdict))
             }
-            kind if kind == SectionKind::Marks as u8 => read_marks(content),
+            kind if kind == SectionKind::Marks as u8 => read_markers(content),
             kind if kind == SectionKind::Applied as u8 => {
                 read_confirmations(content).map(|(txns, from)| Section::Applied(txns, from))
             }
@@ -350,7 +359,7 @@ impl<'a> Entry<'a> {
             }
             kind if kind == SectionKind::Began as u8 => read_began(content),
             kind if kind == SectionKind::Share as u8 => {
-                PreparedShare::read(content, at).map(Section::Share)
+                PreparedPart::read(content, at).map(Section::Share)
             }
             kind => return Err(damaged(&format!("a section of unknown kind {kind}"))),
         };
@@ -364,26 +373,26 @@ fn read_expire(content: &[u8]) -> Option<Section<'_>> {
 }
 
 fn read_prepare(content: &[u8]) -> Option<Section<'_>> {
-    let (prepare, claims): (Prepare, Vec<Claim>) = rmp_serde::from_slice(content).ok()?;
+    let (prepare, claims): (Prepare, Vec<LockRequest>) = rmp_serde::from_slice(content).ok()?;
     Some(Section::Prepare(Box::new(prepare), claims))
 }
 
-fn read_marks(content: &[u8]) -> Option<Section<'_>> {
-    let (marks, rest) = content.as_chunks::<MARK_BYTES>();
+fn read_markers(content: &[u8]) -> Option<Section<'_>> {
+    let (marks, rest) = content.as_chunks::<MARKER_BYTES>();
     let is_whole = rest.is_empty() && marks.iter().all(|mark| read_outcome(mark).is_some());
-    is_whole.then_some(Section::Marks(OutcomeMarks(marks)))
+    is_whole.then_some(Section::Marks(OutcomeMarkers(marks)))
 }
 
-fn put_outcome(out: &mut Vec<u8>, txn: TxnId, verdict: Verdict) {
+fn put_outcome(out: &mut Vec<u8>, txn: TxnId, verdict: Decision) {
     put_txn(out, txn);
-    out.push(u8::from(verdict == Verdict::Commit));
+    out.push(u8::from(verdict == Decision::Commit));
 }
 
-fn read_outcome(content: &[u8]) -> Option<(TxnId, Verdict)> {
+fn read_outcome(content: &[u8]) -> Option<(TxnId, Decision)> {
     let (txn, rest) = read_txn(content)?;
     let verdict = match rest {
-        [0] => Verdict::Abort,
-        [1] => Verdict::Commit,
+        [0] => Decision::Abort,
+        [1] => Decision::Commit,
         _ => return None,
     };
     Some((txn, verdict))

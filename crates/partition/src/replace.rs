@@ -1,17 +1,18 @@
-//! Replicas that lost what they promised are replaced by their nodes' next ones.
+//! Replacement of replicas that have lost acknowledged state.
 //!
-//! A node tells the *generation* of its replicas. Where this node leads, it has the group take one
-//! step at a time towards the latest of them: see [`Group::replacement`].
+//! Each node announces the *generation* of its replicas. The leader changes the raft membership one
+//! step at a time until the group contains the latest generations. See [`Group::replacement`].
 //!
 //! [`Group::replacement`]: quorate_consensus::Group::replacement
 
 use super::Partition;
 use quorate_base::ids::NodeId;
-use quorate_batch::machine::Machine;
+use quorate_batch::machine::StateMachine;
 use quorate_consensus::{MemberChange, ReplicaId};
 
-impl<M: Machine> Partition<M> {
-    /// Takes the next step towards a group of the replicas that there are, if this node leads.
+impl<M: StateMachine> Partition<M> {
+    /// Proposes the next membership change towards the latest replica generations, if this node is
+    /// the leader.
     pub(crate) fn replace_members(&mut self, mut generations: impl Iterator<Item = (NodeId, u32)>) {
         let id = self.id;
         let Some(journal) = self.journal.as_mut().filter(|journal| journal.leads()) else { return };
@@ -19,7 +20,7 @@ impl<M: Machine> Partition<M> {
         let next = generations
             .find_map(|(node, generation)| group.replacement(ReplicaId::new(node, generation)));
         let Some(change) = next else { return };
-        // One at a time: what cannot be changed now is tried again.
+        // Raft allows one change at a time. A rejected change is retried on a later tick.
         if group.change(change).is_none() {
             return;
         }

@@ -1,25 +1,26 @@
-//! What every replica of a partition holds alike: its tables, intents and outcomes.
+//! The replicated state machine of a partition: its tables, intents and transaction outcomes.
 //!
-//! A replica changes by the entries of its log alone ([`Replica::apply_entry`], and
-//! [`Replica::apply`] for a single mutation), in their order and at the moments stamped into them,
-//! so the same log gives the same replica. What only a leader has (locks, queues, parked requests)
-//! is in [`crate`].
+//! A replica changes only by applying log entries ([`Replica::apply_entry`], or [`Replica::apply`]
+//! for a single mutation). Entries are applied in order and at their logged timestamps, so the same
+//! log always produces the same state. Leader-only state, such as locks, queues and parked
+//! requests, is in [`crate`].
 //!
-//! There is one exception to that order. A leader that learns of a commit applies the intent's writes
-//! at once ([`Replica::apply_early`]), before the log has the outcome. The intent stays, without its
-//! writes, and keeps all entries off its keys until the outcome comes; and the writes run as of the
-//! prepare. So all replicas are alike again from there on, also one made of a snapshot in between.
+//! There is one exception to log order. A leader that learns of a commit applies the intent's
+//! writes immediately ([`Replica::apply_early`]), before the outcome is logged. The intent remains
+//! without its writes and keeps other entries off its keys until the outcome arrives. The writes
+//! run at the timestamp of the prepare. All replicas therefore converge at that entry, including
+//! one restored from a snapshot taken in between.
 //!
-//! Three things here are a leader's memory all the same, because the tables and the ends are here. No
-//! mutation's outcome depends on them, and no snapshot holds them: the watched keys, the clients that
-//! wait for keys, and what a leader has heard of transactions that are over ([`Replica::done_below`]). The last may only make
-//! the leader refuse what it would otherwise propose.
+//! Three kinds of leader-only state live here for convenience: watched keys, blocked clients, and
+//! the low watermarks received from Coordinators ([`Replica::done_below`]). They affect no
+//! mutation's result and are not in snapshots. The watermarks can only make the leader reject a
+//! request that it would otherwise propose.
 
-mod ends;
+mod dry_run;
+mod finished;
 mod intents;
 mod locked;
 mod outcomes;
-mod rehearsal;
 mod state;
 
 pub use self::intents::Intent;
@@ -27,14 +28,16 @@ pub(crate) use self::outcomes::Outcome;
 pub use self::outcomes::Outcomes;
 
 use crate::record::{Entry, Section};
-use ends::Ends;
-use locked::Locked;
+use finished::FinishedTxns;
+use locked::LockedHashes;
 use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, TableIndex, TxnId};
-use quorate_batch::machine::{AnswerBytes, Machine, Scope, TooMuch, may_answer_too_much, too_long};
+use quorate_batch::machine::{
+    CostLimit, Scope, StateMachine, TxnReplyBytes, may_exceed_reply_limit, too_long,
+};
 use quorate_batch::refusal::Refusal;
-use quorate_batch::{Batch, Laid, Layout, Op, Replies};
+use quorate_batch::{Batch, BatchRef, Layout, Op, Replies};
 use quorate_store::collection::Thresholds;
-use quorate_store::eventual::progress::CopyProgress;
+use quorate_store::eventual::progress::ReplicationProgress;
 use quorate_store::key_state::KeyState;
 use quorate_store::pages::Damaged;
 use quorate_store::tables::Access;
@@ -42,146 +45,150 @@ use quorate_store::tables::{Expiries, KeyHasher, Tables};
 use quorate_store::waiters::{Waiter, Waiters};
 use quorate_store::watches::Watches;
 use quorate_txn::maps::TxnMap;
-use quorate_txn::protocol::{Claim, Granule, Knowledge, Mode, Prepare, Verdict, Watched};
+use quorate_txn::protocol::{Decision, LockKey, LockRequest, Mode, Prepare, TxnStatus, Watched};
 use std::marker::PhantomData;
 
-/// One change of a replica, as the log holds it.
+/// One logged change to a replica.
 #[derive(Debug)]
 pub enum Mutation<'a> {
-    /// A single operation.
+    /// Runs a single operation.
     Run(Op<'a>),
-    /// An item whose time has come is removed.
+    /// Removes an expired item.
     Expire(TableIndex, &'a [u8]),
-    /// A transaction's share becomes an intent.
-    Prepare(Box<Prepare>, &'a [Claim]),
-    /// A transaction ends here, unless it has ended before. An abort takes no voter's vote back: at a
-    /// voter it refuses a prepare that is not logged yet.
-    Decide(TxnId, Verdict),
-    /// A participant has applied commits that are remembered here.
+    /// Turns a transaction part into an intent.
+    Prepare(Box<Prepare>, &'a [LockRequest]),
+    /// Finishes a transaction in this partition, unless it has already finished. An abort never
+    /// revokes a voter's logged vote; at a voter it only rejects a prepare that is not logged yet.
+    Decide(TxnId, Decision),
+    /// Records that a participant has logged these commits, so they need not be retained for it.
     Applied(Vec<TxnId>, PartitionId),
-    /// The same of all commits below these floors.
+    /// Records that a participant has logged all commits below these low watermarks.
     Floors(Vec<TxnId>, PartitionId),
-    /// A node began a life: nothing of its earlier ones may prepare any more.
+    /// Records a node's new incarnation. Transactions of its earlier incarnations can no longer
+    /// prepare.
     Began(NodeId, Incarnation),
 }
 
-/// What an applied mutation came to.
+/// The result of applying a mutation.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Applied {
-    /// Done.
+    /// The mutation was applied and has no further result.
     Done,
-    /// A prepared share's replies.
+    /// The transaction part is prepared, with these replies.
     Voted(Replies),
-    /// A prepared share that gives its replies as it is committed.
+    /// The transaction part is prepared, and will produce its replies when it commits.
     Prepared,
-    /// Refused: the transaction is over, an intent of another one is in the way, or a vote stands.
+    /// The mutation was rejected: the transaction has finished, another intent conflicts, or a vote
+    /// is already logged.
     Refused,
-    /// A prepared share whose replies are too long: it is not to be committed.
-    TooMuch,
-    /// The transaction's outcome as it stands: this decision or an earlier one.
-    Stands(Verdict),
+    /// The transaction part is prepared but must not commit, because its replies are too large.
+    ReplyTooLarge,
+    /// The transaction's final outcome, from this decision or an earlier one.
+    Decided(Decision),
 }
 
-/// What an applied entry answers, in recycled buffers.
+/// The results of applying one entry, in reusable buffers.
 #[derive(Debug, Default)]
-pub struct AppliedAnswers {
-    /// One reply for each operation of the entry, in order; none at all where no client waits. Some
-    /// that only read may be left.
+pub struct ApplyResults {
+    /// One reply for each operation of the entry, in order. Empty if no local client is waiting.
+    /// Some reads may be marked as skipped.
     pub replies: Replies,
-    /// Bytes of replies that wait already, of entries before.
+    /// The number of reply bytes already buffered from earlier entries.
     pub waiting: usize,
-    /// What each other mutation came to, in order.
+    /// The results of the mutations other than single operations, in order.
     pub applied: Vec<Applied>,
     layout: Layout,
 }
 
-impl AppliedAnswers {
-    /// Forgets the answers and keeps the buffers.
+impl ApplyResults {
+    /// Clears the results and retains the buffers.
     pub fn clear(&mut self) {
         self.replies.clear();
-        self.replies.bytes.shrink_to(ANSWERS_BYTES_KEPT);
+        self.replies.bytes.shrink_to(REPLY_BYTES_RETAINED);
         self.applied.clear();
     }
 }
 
-/// Operations of an entry whose items are prefetched together: enough for their misses to
-/// overlap, few enough for all of it to be in the cache still when it is their turn.
+/// The number of operations whose items are prefetched together. It is large enough for cache
+/// misses to overlap, and small enough for the items to stay cached until they are used.
 const PREFETCHED_OPS: usize = 128;
 
-/// While so many bytes of replies wait that were given at once, further operations that only read
-/// are left: their clients' Sessions ask for them again.
+/// The number of buffered reply bytes above which further reads are skipped. The clients' Sessions
+/// retry those reads.
 const READS_BYTES_MAX: usize = 64 << 20;
 
-/// Replies given at once stop growing past this, where the offsets of their ends would not do any
-/// more: what goes beyond is replaced by an error.
+/// The hard limit on buffered reply bytes, which keeps reply offsets from overflowing. A reply that
+/// exceeds it is replaced by an error.
 const REPLIES_BYTES_MAX: usize = 1 << 31;
 
 const CONTRADICTED: &str = "the abort of a commit that is applied here, for another partition has lost what \
     it had logged; move this node's directory away, and it is filled from the others";
 
-/// Bytes of buffers that are kept for the next entry's replies.
-pub(crate) const ANSWERS_BYTES_KEPT: usize = 1 << 20;
+/// The reply buffer capacity in bytes that is retained for the next entry.
+pub(crate) const REPLY_BYTES_RETAINED: usize = 1 << 20;
 
 /// A replica of one partition.
 #[derive(Debug)]
 pub struct Replica<M> {
     id: PartitionId,
     tables: Tables,
-    /// Where shares are evaluated before they are intents. Empty between uses.
+    /// Scratch tables for dry runs of transaction parts. Empty between uses.
     scratch: Tables,
     intents: TxnMap<Intent>,
-    /// What the intents lock.
-    locked: Locked,
+    /// The hashes of the keys that intents lock.
+    locked: LockedHashes,
     outcomes: Outcomes,
-    /// Transactions that are over, by the log.
-    finished: Ends,
-    /// The stamp of the latest mutation.
+    /// Finished transactions, according to the log.
+    finished: FinishedTxns,
+    /// The timestamp of the latest mutation.
     stamp: Millis,
-    /// Leader's memory: transactions that are over as far as it was told.
-    heard: Ends,
-    /// The items of a snapshot that is being taken.
+    /// Finished transactions, according to messages from Coordinators. This state is leader-only.
+    reported_finished: FinishedTxns,
+    /// The total number of items in the snapshot in progress, if there is one.
     snapshot: Option<u64>,
-    /// The replication state from the snapshot of an eventual copy, until the Bucket sets up the copy.
-    pub(crate) restored_progress: Option<Box<CopyProgress>>,
-    /// Recycled.
+    /// The replication state restored from a snapshot of an eventual replica. Held until the Bucket
+    /// initialises that replica.
+    pub(crate) restored_progress: Option<Box<ReplicationProgress>>,
+    /// A reusable buffer for decoding operations.
     layout: Layout,
-    /// Takes replies that no client waits for.
-    unheard: Vec<u8>,
+    /// A buffer for replies that no client is waiting for.
+    discarded_reply: Vec<u8>,
     machine: PhantomData<M>,
 }
 
-impl<M: Machine> Replica<M> {
-    /// A replica that holds nothing.
+impl<M: StateMachine> Replica<M> {
+    /// Creates an empty replica.
     pub fn new(id: PartitionId, hasher: KeyHasher) -> Replica<M> {
         Replica {
             id,
             tables: Tables::new(hasher),
             scratch: Tables::new(hasher),
             intents: TxnMap::default(),
-            locked: Locked::default(),
+            locked: LockedHashes::default(),
             outcomes: Outcomes::default(),
-            finished: Ends::default(),
+            finished: FinishedTxns::default(),
             stamp: Millis(0),
-            heard: Ends::default(),
+            reported_finished: FinishedTxns::default(),
             snapshot: None,
             restored_progress: None,
             layout: Layout::default(),
-            unheard: Vec::new(),
+            discarded_reply: Vec::new(),
             machine: PhantomData,
         }
     }
 
-    /// The tables.
+    /// Returns the tables mutably.
     pub(super) fn tables_mut(&mut self) -> &mut Tables {
         &mut self.tables
     }
 
-    /// What it holds.
+    /// Returns the tables.
     pub fn tables(&self) -> &Tables {
         &self.tables
     }
 
-    /// Says up to where collections are small from now on. Replicas need not agree about it.
+    /// Sets the size limits for the compact encodings of collections. Replicas may use different
+    /// limits.
     pub fn set_thresholds(&mut self, thresholds: Thresholds) {
         self.tables.set_thresholds(thresholds);
         self.scratch.set_thresholds(thresholds);
@@ -192,17 +199,17 @@ impl<M: Machine> Replica<M> {
         &self.intents
     }
 
-    /// Commits that are not confirmed by all participants.
+    /// Returns the commits that some participant has not confirmed yet.
     pub fn outcomes(&self) -> &Outcomes {
         &self.outcomes
     }
 
-    /// The stamp of the latest mutation that was applied.
-    pub fn stamped(&self) -> Millis {
+    /// Returns the timestamp of the latest applied mutation.
+    pub fn last_timestamp(&self) -> Millis {
         self.stamp
     }
 
-    /// Looks without changing: runs an operation that only reads. Expired items are noted for
+    /// Runs a read-only operation. Expired items are not removed, but are recorded for
     /// [`Replica::expired`].
     #[inline]
     pub fn read(&mut self, op: &Op<'_>, stamp: Millis, reply: &mut Vec<u8>) {
@@ -210,7 +217,7 @@ impl<M: Machine> Replica<M> {
         M::run(op, &mut self.tables, stamp, reply);
     }
 
-    /// Runs a single operation that may write: the short form of applying [`Mutation::Run`].
+    /// Runs a single operation that may write. This is a shortcut for applying [`Mutation::Run`].
     #[inline]
     pub fn run(&mut self, op: &Op<'_>, stamp: Millis, reply: &mut Vec<u8>) {
         self.stamp = stamp;
@@ -218,32 +225,34 @@ impl<M: Machine> Replica<M> {
         M::run(op, &mut self.tables, stamp, reply);
     }
 
-    /// Begins a look, after which [`Replica::expired`] has what this one found. What others found
-    /// before is in the log with what they replied, or was told to no client.
+    /// Clears the recorded expired items, so that [`Replica::expired`] reports only those that
+    /// later reads find. Earlier findings were either logged with their replies or never shown to a
+    /// client.
     #[inline]
-    pub fn look(&mut self) {
+    pub fn clear_expired(&mut self) {
         self.tables.forget_expired();
     }
 
-    /// Items that reads found expired and whose expiry is to be logged, since [`Replica::look`].
+    /// Takes the expired items that reads have found since [`Replica::clear_expired`]. The caller must log
+    /// their expiry.
     #[inline]
     pub fn expired(&mut self) -> Option<Vec<(TableIndex, Vec<u8>)>> {
         self.tables.has_expired().then(|| self.tables.take_expired())
     }
 
-    /// Goes on with what tables do in steps; false if there is nothing more to do.
-    pub(crate) fn work_off(&mut self) -> bool {
+    /// Performs one step of lazy freeing and digest computation. Returns false if no work remains.
+    pub(crate) fn run_background_step(&mut self) -> bool {
         let frees = self.tables.free_some();
         self.tables.verify_some() || frees
     }
 
-    /// Whether the log says of an item that it has expired: it had by the log's latest stamp, before
-    /// which no later leader goes on.
-    pub(crate) fn knows_expired(&self, table: TableIndex, key: &[u8]) -> bool {
+    /// Returns whether an item had expired by the log's latest timestamp. No later leader can issue
+    /// an earlier timestamp, so such an expiry is final.
+    pub(crate) fn is_expired_in_log(&self, table: TableIndex, key: &[u8]) -> bool {
         self.tables.was_expired(table, key, self.stamp)
     }
 
-    /// Looks for expired items and notes them for [`Replica::expired`]: [`Tables::sweep`].
+    /// Scans for expired items and records them for [`Replica::expired`]. See [`Tables::sweep`].
     pub(crate) fn sweep(
         &mut self,
         table: TableIndex,
@@ -255,23 +264,23 @@ impl<M: Machine> Replica<M> {
         self.tables.sweep(table, cursor, cells)
     }
 
-    /// What operations reply that only read, one after the other.
+    /// Runs a batch of read-only operations and returns their replies.
     ///
     /// # Errors
-    /// When the replies are too long.
-    pub(crate) fn read_all(&mut self, batch: &Batch, stamp: Millis) -> Result<Replies, TooMuch> {
+    /// Fails if the replies are too large.
+    pub(crate) fn read_all(&mut self, batch: &Batch, stamp: Millis) -> Result<Replies, CostLimit> {
         let mut replies = Replies::default();
         let tables = &self.tables;
         let value = |table, key: &[u8]| tables.value_bytes(table, tables.hasher().hash(key), key);
-        if may_answer_too_much::<M>(batch.iter(), value) {
-            let mut answered = AnswerBytes::default();
+        if may_exceed_reply_limit::<M>(batch.iter(), value) {
+            let mut answered = TxnReplyBytes::default();
             for op in batch.iter() {
                 self.read(&op, stamp, &mut replies.bytes);
                 answered.add(replies.bytes.len())?;
                 replies.clear();
             }
         }
-        let mut answered = AnswerBytes::default();
+        let mut answered = TxnReplyBytes::default();
         for op in batch.iter() {
             self.read(&op, stamp, &mut replies.bytes);
             answered.end(&mut replies)?;
@@ -279,123 +288,125 @@ impl<M: Machine> Replica<M> {
         Ok(replies)
     }
 
-    /// The images of keys as of `stamp`.
-    pub fn images(&mut self, claims: &[Claim], stamp: Millis) -> Vec<KeyState> {
+    /// Returns snapshots of the requested keys as of `stamp`.
+    pub fn key_snapshots(&mut self, claims: &[LockRequest], stamp: Millis) -> Vec<KeyState> {
         self.tables.begin(stamp, Access::Read);
-        let keys = claims.iter().filter_map(|claim| match &claim.granule {
-            Granule::Key(table, key) => Some((*table, key)),
-            Granule::Whole => None,
+        let keys = claims.iter().filter_map(|claim| match &claim.key {
+            LockKey::Key(table, key) => Some((*table, key)),
+            LockKey::Whole => None,
         });
-        keys.map(|(table, key)| self.tables.image(table, key)).collect()
+        keys.map(|(table, key)| self.tables.key_state(table, key)).collect()
     }
 
-    /// Returns the expiry of the claimed keys as of `stamp`, for a grant in this mode.
-    pub(crate) fn expiries(&self, claims: &[Claim], mode: Mode, stamp: Millis) -> Expiries {
-        let each = claims.iter().map(|claim| match &claim.granule {
-            Granule::Key(table, key) => self.tables.expiries(*table, key, stamp),
+    /// Returns the expiry information of the requested keys as of `stamp`, for a grant in this
+    /// mode.
+    pub(crate) fn expiries(&self, claims: &[LockRequest], mode: Mode, stamp: Millis) -> Expiries {
+        let each = claims.iter().map(|claim| match &claim.key {
+            LockKey::Key(table, key) => self.tables.expiries(*table, key, stamp),
             // A script may go on to read any key of the partition, and any of them may expire next.
-            Granule::Whole if matches!(mode, Mode::Interactive { .. }) => {
+            LockKey::Whole if matches!(mode, Mode::Interactive { .. }) => {
                 Expiries { next: Some(Millis(stamp.0.saturating_add(1))), any_missing: false }
             }
-            Granule::Whole => Expiries::default(),
+            LockKey::Whole => Expiries::default(),
         });
         each.fold(Expiries::default(), Expiries::merge)
     }
 
-    /// Whether none of the watched keys has changed since its watcher was told its version. One
-    /// that has expired by `stamp` has, though nothing has removed it yet.
+    /// Returns whether all watched keys still have the versions that their watcher saw. A key that
+    /// has expired by `stamp` counts as changed, even if it has not been removed yet.
     pub(crate) fn is_unchanged(&self, watched: &[Watched], stamp: Millis) -> bool {
         let tables = &self.tables;
         watched.iter().all(|key| tables.is_unchanged((key.table, &key.key), key.version, stamp))
     }
 
-    /// Begins the watches of a life of the node, and forgets old ones and the clients that wait.
-    pub(crate) fn watch_from(&mut self, life: Incarnation) {
+    /// Starts a new epoch of watch versions. Discards all existing watches and blocked clients.
+    pub(crate) fn reset_watches(&mut self, life: Incarnation) {
         *self.tables.waiters_mut() = Waiters::default();
         *self.tables.watches_mut() = Watches::new(life);
-        self.tables.backups_from(life);
+        self.tables.reset_backups(life);
     }
 
-    /// Forgets keys that have not been watched for long.
-    pub(crate) fn forget_watches(&mut self, now: Millis) {
+    /// Discards watches that have not been used recently.
+    pub(crate) fn expire_watches(&mut self, now: Millis) {
         self.tables.watches_mut().expire(now);
     }
 
-    /// Looks at the keys that clients wait for and that have changed. Returns the clients that are to
-    /// be told.
+    /// Checks the changed keys that clients are blocked on, and returns the clients to wake.
     pub fn serve_waiters(&mut self, stamp: Millis) -> Vec<Waiter> {
         self.tables.begin(stamp, Access::Read);
         self.tables.serve_waiters(M::available);
-        self.tables.waiters_mut().take_told()
+        self.tables.waiters_mut().take_notifications()
     }
 
-    /// The clients that wait for keys.
+    /// Returns the clients that are blocked on keys.
     pub fn waiters_mut(&mut self) -> &mut Waiters {
         self.tables.waiters_mut()
     }
 
-    /// Whether this attempt may not prepare any more, as far as the leader has heard: reason
-    /// enough not to propose it.
-    pub fn is_over(&self, txn: TxnId) -> bool {
-        self.finished.is_over(txn) || self.heard.is_over(txn)
+    /// Returns whether this attempt can no longer prepare, according to the log or the
+    /// Coordinator's messages. The leader need not propose its prepare then.
+    pub fn is_finished(&self, txn: TxnId) -> bool {
+        self.finished.is_finished(txn) || self.reported_finished.is_finished(txn)
     }
 
-    /// Whether the Coordinator was heard to have ended this attempt ([`Replica::done_below`]).
-    pub fn is_done(&self, txn: TxnId) -> bool {
-        self.heard.is_over(txn)
+    /// Returns whether the Coordinator has reported this attempt as finished
+    /// ([`Replica::done_below`]).
+    pub fn is_reported_finished(&self, txn: TxnId) -> bool {
+        self.reported_finished.is_finished(txn)
     }
 
-    /// Whether the log itself keeps this attempt from preparing.
-    pub fn is_closed(&self, txn: TxnId) -> bool {
-        self.finished.is_over(txn)
+    /// Returns whether the log alone prevents this attempt from preparing.
+    pub fn is_finished_in_log(&self, txn: TxnId) -> bool {
+        self.finished.is_finished(txn)
     }
 
-    /// What is known of an attempt here, if anything is remembered.
-    pub fn knowledge(&self, txn: TxnId) -> Option<Knowledge> {
+    /// Returns the local status of an attempt, or `None` if there is no record of it.
+    pub fn txn_status(&self, txn: TxnId) -> Option<TxnStatus> {
         match self.intents.get(&txn) {
-            Some(intent) if intent.is_applied() => Some(Knowledge::Committed),
-            Some(_) => Some(Knowledge::Undecided),
-            None if self.outcomes.contains(txn) => Some(Knowledge::Committed),
-            None => self.ended(txn).map(Knowledge::from),
+            Some(intent) if intent.is_applied() => Some(TxnStatus::Committed),
+            Some(_) => Some(TxnStatus::Undecided),
+            None if self.outcomes.contains(txn) => Some(TxnStatus::Committed),
+            None => self.outcome_of(txn).map(TxnStatus::from),
         }
     }
 
-    /// The latest life of a node that the log knows of.
-    pub(crate) fn life_of(&self, node: NodeId) -> Option<Incarnation> {
-        self.finished.of.get(&node).map(|finished| finished.incarnation)
+    /// Returns the latest incarnation of a node that is recorded in the log.
+    pub(crate) fn incarnation_of(&self, node: NodeId) -> Option<Incarnation> {
+        self.finished.by_node.get(&node).map(|finished| finished.incarnation)
     }
 
-    /// How an attempt ended here, as far as it is remembered.
-    pub fn ended(&self, txn: TxnId) -> Option<Verdict> {
-        self.finished.ended(txn)
+    /// Returns the outcome of a finished attempt, if it is still retained.
+    pub fn outcome_of(&self, txn: TxnId) -> Option<Decision> {
+        self.finished.outcome_of(txn)
     }
 
-    /// Has how attempts ended remembered for so many sequences more than their Coordinators ask.
+    /// Retains outcomes for this many sequence numbers below each Coordinator's low watermark.
     pub fn linger(&mut self, sequences: u64) {
         self.finished.linger(sequences);
     }
 
-    /// Hears that a Coordinator has ended everything below a sequence. This is a leader's memory,
-    /// which lives no longer than the replica's process: applying a [`Mutation::Prepare`] learns
-    /// the same from the log. It makes [`Replica::is_over`] true sooner and [`Replica::ended`]
-    /// forget nothing.
+    /// Records that a Coordinator has finished all transactions below a sequence number.
+    ///
+    /// This record is leader-only and is lost on restart; applying a [`Mutation::Prepare`] records
+    /// the same watermark from the log. It makes [`Replica::is_finished`] return true earlier, and does
+    /// not discard any outcome from [`Replica::outcome_of`].
     pub fn done_below(&mut self, node: NodeId, incarnation: Incarnation, below: u64) {
-        self.heard.done_below(node, incarnation, below);
+        self.reported_finished.done_below(node, incarnation, below);
     }
 
-    /// Applies an entry of the log.
+    /// Applies a log entry.
     ///
-    /// `leads`: whether a client here waits for the replies. Where none does, operations that only
-    /// read are passed over. An operation that an intent of another transaction is in the way of
-    /// changes nothing and has an error for its reply.
+    /// `leads` is true if local clients are waiting for the replies; otherwise read-only operations
+    /// are skipped. A write that conflicts with an intent changes nothing and gets an error reply.
     ///
-    /// An error says that the entry is not what was proposed, or was proposed by a version that
-    /// knows more. Some of it may have been applied, so the replica has to be given up.
+    /// # Errors
+    /// Fails if the entry is corrupt or was written by a newer version. Part of the entry may have
+    /// been applied, so the replica must be discarded.
     pub fn apply_entry(
         &mut self,
         entry: &[u8],
         leads: bool,
-        answers: &mut AppliedAnswers,
+        answers: &mut ApplyResults,
     ) -> Result<(), Damaged> {
         self.tables.set_replays_legacy_entry(crate::record::is_legacy(entry));
         let result = self.apply_sections(Entry::read(entry)?, leads, answers);
@@ -407,7 +418,7 @@ impl<M: Machine> Replica<M> {
         &mut self,
         mut entry: Entry<'_>,
         leads: bool,
-        answers: &mut AppliedAnswers,
+        answers: &mut ApplyResults,
     ) -> Result<(), Damaged> {
         answers.clear();
         let stamp = entry.stamp();
@@ -416,8 +427,8 @@ impl<M: Machine> Replica<M> {
             let Some(section) = entry.next_section()? else { return Ok(()) };
             let mutation = match section {
                 Section::Runs(runs) => {
-                    let AppliedAnswers { replies, layout, waiting, .. } = answers;
-                    let ops = runs.lay_out(layout)?;
+                    let ApplyResults { replies, layout, waiting, .. } = answers;
+                    let ops = runs.decode(layout)?;
                     if !M::knows_all(ops.heads(0, ops.len())) {
                         return Err(Damaged::new(at, "an operation that is not known"));
                     }
@@ -426,15 +437,15 @@ impl<M: Machine> Replica<M> {
                 }
                 Section::Expire(table, key) => Mutation::Expire(table, key),
                 Section::Share(share) => {
-                    let ops = share.ops.lay_out(&mut answers.layout)?;
+                    let ops = share.ops.decode(&mut answers.layout)?;
                     if !M::knows_all(ops.heads(0, ops.len())) {
                         return Err(Damaged::new(at, "an operation that is not known"));
                     }
                     self.stamp = self.stamp.max(stamp);
-                    let applied = self.prepare_share(
+                    let applied = self.prepare_part(
                         share.head,
                         share.participants(),
-                        share.claims,
+                        share.locks,
                         (ops, share.ops_bytes),
                         leads,
                     );
@@ -452,7 +463,7 @@ impl<M: Machine> Replica<M> {
                 Section::Marks(marks) => {
                     self.stamp = self.stamp.max(stamp);
                     self.prefetch_intents(marks.iter().map(|(txn, _)| txn));
-                    if !marks.iter().all(|(txn, verdict)| self.mark(txn, verdict)) {
+                    if !marks.iter().all(|(txn, verdict)| self.apply_outcome(txn, verdict)) {
                         return Err(Damaged::new(at, CONTRADICTED));
                     }
                     continue;
@@ -466,26 +477,27 @@ impl<M: Machine> Replica<M> {
         }
     }
 
-    /// Starts the loads of the keys of [`PREFETCHED_OPS`] operations, so that their cache misses overlap.
+    /// Prefetches the keys of up to [`PREFETCHED_OPS`] operations, so that their cache misses
+    /// overlap.
     #[inline]
-    pub(super) fn prefetch(&self, ops: Laid<'_>, from: usize) {
+    pub(super) fn prefetch(&self, ops: BatchRef<'_>, from: usize) {
         let to = ops.len().min(from + PREFETCHED_OPS);
         if to - from > 1 {
             let keyed = || ops.heads(from, to).filter(|head| head.hash != 0);
             keyed().for_each(|head| self.tables.prefetch_slot(head.table, head.hash));
             keyed().for_each(|head| self.tables.prefetch_item(head.table, head.hash));
             keyed()
-                .filter(|head| M::goes_through(head.code))
+                .filter(|head| M::scans_values(head.code))
                 .for_each(|head| self.tables.prefetch_value(head.table, head.hash));
         }
     }
 
-    /// Runs operations in passes, so that their cache misses overlap: the slots, the items, collections,
-    /// the operations. `waiting`: bytes of replies that wait already, where a client waits for
-    /// these.
+    /// Runs operations in groups, prefetching slots, items and collections first so that cache
+    /// misses overlap. `waiting` is the number of reply bytes already buffered, or `None` if no
+    /// client needs the replies.
     fn run_all(
         &mut self,
-        ops: Laid<'_>,
+        ops: BatchRef<'_>,
         stamp: Millis,
         waiting: Option<usize>,
         replies: &mut Replies,
@@ -507,7 +519,7 @@ impl<M: Machine> Replica<M> {
                 let start = replies.bytes.len();
                 let reads = || M::access(op.head.code) == Access::Read;
                 if waiting + start > READS_BYTES_MAX && reads() {
-                    replies.left.push(replies.len() as u32);
+                    replies.deferred.push(replies.len() as u32);
                     replies.end();
                     continue;
                 }
@@ -534,9 +546,10 @@ impl<M: Machine> Replica<M> {
         }
     }
 
-    /// Applies a logged mutation. `reply` takes the reply of a [`Mutation::Run`].
+    /// Applies a logged mutation. The reply of a [`Mutation::Run`] is appended to `reply`.
     ///
-    /// Stamps never decrease: a stamp before that of an earlier mutation stands for that one.
+    /// Timestamps never decrease: if `stamp` is older than the latest applied timestamp, the latest
+    /// is used.
     pub fn apply(&mut self, mutation: Mutation<'_>, stamp: Millis, reply: &mut Vec<u8>) -> Applied {
         self.stamp = self.stamp.max(stamp);
         let stamp = self.stamp;

@@ -1,24 +1,23 @@
-//! A snapshot of a replica, as a stream of bytes.
+//! The byte stream format of a replica's snapshot.
 //!
-//! A snapshot is what a log's beginning is replaced by: the replica as it was after some entry,
-//! written without stopping it ([`quorate_store::table`] tells how) and read back in pieces of any
-//! size ([`Restorer`]). What decides about transactions is in it beside the items: intents with
-//! the keys they lock, votes, outcomes that are not confirmed everywhere, and what is over.
+//! A snapshot replaces a prefix of the log with the replica's state after that prefix. It is
+//! written while the replica keeps running (see [`quorate_store::table`]) and is read back in
+//! chunks of any size ([`Restorer`]). Besides the items, it contains the transaction state: intents
+//! with their locked keys, votes, unconfirmed commits and finished transactions.
 //!
 //! ```text
-//! | "QRSN" | version | head | intent | .. | outcome | .. | ends | .. | watermark | items, pages | .. | end |
+//! | "QRSN" | version | head | intent | .. | outcome | .. | finished | .. | watermark | items, pages | .. | end |
 //! ```
 //!
-//! Each of these parts is a block of [`pages`].
-//! The head says how many items each table has, so that they are given their room at once, and
-//! the end says how many there were, so that a stream which breaks off is not taken for a whole
-//! one. Every block has a checksum over its kind and content: a snapshot crosses disks and
-//! networks, and lies about for long. What is damaged is an error that names the byte at which its
-//! block begins.
+//! Each part after the version is a block of [`pages`]. The head gives each table's item count, so
+//! that the tables can be allocated up front. The end block repeats the total, so that a truncated
+//! stream is detected. Every block has a checksum over its kind and content, because snapshots
+//! cross disks and networks and are stored for a long time. A corruption error gives the byte
+//! offset of the affected block.
 
 use crate::replica::Replica;
 use quorate_base::ids::{Millis, PartitionId, STORED_TABLES};
-use quorate_batch::machine::Machine;
+use quorate_batch::machine::StateMachine;
 use quorate_store::pages::{
     self, BLOCK_BYTES, BLOCK_BYTES_MAX, BlockKind, Damaged, ITEM_BYTES, PagedItem, PagesReader,
     UnreadableKey, put_value, read_value,
@@ -30,64 +29,65 @@ const MAGIC: [u8; 4] = *b"QRSN";
 const VERSION: u8 = 3;
 /// Bytes before the first block.
 const PREFIX_BYTES: usize = 5;
-/// What a snapshot begins with.
+/// The first block of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotHead {
-    /// The partition it is of.
+    /// The partition that the snapshot belongs to.
     pub partition: PartitionId,
-    /// The stamp of the latest mutation in it.
+    /// The timestamp of the latest mutation in the snapshot.
     pub stamp: Millis,
-    /// How many items each table holds.
+    /// The number of items in each table.
     pub items: [u64; STORED_TABLES],
 }
 
-/// Begins a stream.
+/// Writes the magic bytes, the version and the head block.
 pub(super) fn put_head(out: &mut Vec<u8>, head: &SnapshotHead) {
     out.extend_from_slice(&MAGIC);
     out.push(VERSION);
     put_value(out, BlockKind::Head, head);
 }
 
-/// Writes an intent, with its transaction.
+/// Writes an intent with its transaction ID.
 pub(super) fn put_intent(out: &mut Vec<u8>, intent: &impl Serialize) {
     put_value(out, BlockKind::Intent, intent);
 }
 
-/// Writes an outcome, with its transaction.
+/// Writes an unconfirmed commit with its transaction ID.
 pub(super) fn put_outcome(out: &mut Vec<u8>, outcome: &impl Serialize) {
     put_value(out, BlockKind::Outcome, outcome);
 }
 
-/// Writes what is over of a node's transactions.
-pub(super) fn put_ends(out: &mut Vec<u8>, ends: &impl Serialize) {
+/// Writes the finished transactions of one Coordinator node.
+pub(super) fn put_finished(out: &mut Vec<u8>, ends: &impl Serialize) {
     put_value(out, BlockKind::Ends, ends);
 }
 
-/// Makes a replica of a stream that comes in pieces of any size.
+/// A decoder that rebuilds a replica from a snapshot stream, which may arrive in chunks of any
+/// size.
 #[derive(Debug)]
 pub struct Restorer<M> {
     id: PartitionId,
     hasher: KeyHasher,
-    /// How long the stream is at most.
+    /// The maximum length of the stream in bytes.
     length: u64,
-    /// The beginning of what is not whole yet.
+    /// The bytes received so far of an incomplete prefix or block.
     rest: Vec<u8>,
-    /// How many bytes of the stream come before `rest`.
+    /// The stream offset at which `rest` begins.
     at: u64,
     replica: Option<Replica<M>>,
     head: Option<SnapshotHead>,
-    /// Values that come in pages.
+    /// The decoder for values that span several pages.
     pages: PagesReader,
     restored: [u64; STORED_TABLES],
     /// Keys that were skipped, and that the caller has not taken.
     unreadable: Vec<UnreadableKey>,
     ended: bool,
-    /// What was found wrong: nothing after it is believed.
+    /// The first error found. All later input is rejected.
     damaged: Option<Damaged>,
 }
 
-impl<M: Machine> Restorer<M> {
-    /// Waits for the snapshot of a partition, of no more than `length` bytes.
+impl<M: StateMachine> Restorer<M> {
+    /// Creates a decoder for a partition's snapshot of at most `length` bytes.
     pub fn new(id: PartitionId, hasher: KeyHasher, length: u64) -> Restorer<M> {
         Restorer {
             id,
@@ -105,12 +105,12 @@ impl<M: Machine> Restorer<M> {
         }
     }
 
-    /// Bytes taken so far.
+    /// Returns the number of bytes received so far.
     pub fn bytes(&self) -> u64 {
         self.at + self.rest.len() as u64
     }
 
-    /// Takes the next piece. After an error every piece is refused.
+    /// Decodes the next chunk. After an error, every later chunk fails with the same error.
     pub fn push(&mut self, piece: &[u8]) -> Result<(), Damaged> {
         if let Some(damaged) = &self.damaged {
             return Err(damaged.clone());
@@ -127,7 +127,7 @@ impl<M: Machine> Restorer<M> {
         std::mem::take(&mut self.unreadable)
     }
 
-    /// The replica, once the whole stream was taken.
+    /// Returns the restored replica. Fails if the stream is corrupt or incomplete.
     pub fn finish(self) -> Result<Replica<M>, Damaged> {
         let end = self.bytes();
         if let Some(key) = self.unreadable.first() {
@@ -141,7 +141,8 @@ impl<M: Machine> Restorer<M> {
     }
 
     fn take(&mut self, mut piece: &[u8]) -> Result<(), Damaged> {
-        // What began in earlier pieces is completed first; from then on nothing is copied.
+        // First complete the block that began in an earlier chunk. Later whole blocks are decoded
+        // without copying.
         while !self.rest.is_empty() {
             let missing = self.missing(&self.rest)?;
             let (more, later) = piece.split_at(missing.min(piece.len()));
@@ -174,7 +175,8 @@ impl<M: Machine> Restorer<M> {
         Err(Damaged { at: self.at, what: what.into() })
     }
 
-    /// How many bytes at least the prefix or block that begins here has.
+    /// Returns the size of the prefix or block at the start of `bytes`, or a lower bound if its
+    /// header is incomplete.
     fn unit_bytes(&self, bytes: &[u8]) -> Result<usize, Damaged> {
         if self.at == 0 {
             return Ok(PREFIX_BYTES);
@@ -190,12 +192,13 @@ impl<M: Machine> Restorer<M> {
         Ok(BLOCK_BYTES + length)
     }
 
-    /// How many bytes at least are missing of it.
+    /// Returns the minimum number of bytes still needed to complete the prefix or block at the
+    /// start of `bytes`.
     fn missing(&self, bytes: &[u8]) -> Result<usize, Damaged> {
         Ok(self.unit_bytes(bytes)?.saturating_sub(bytes.len()))
     }
 
-    /// Takes the prefix, or a whole block.
+    /// Decodes the prefix or one complete block.
     fn unit(&mut self, unit: &[u8]) -> Result<(), Damaged> {
         if self.at == 0 {
             return match unit.split_first_chunk() {
@@ -231,7 +234,7 @@ impl<M: Machine> Restorer<M> {
             BlockKind::Intent => self.on_state(|replica| replica.restore_intent(content)),
             BlockKind::Outcome => self.on_state(|replica| replica.restore_outcome(content)),
             BlockKind::Watermark => self.on_state(|replica| replica.restore_progress(content)),
-            BlockKind::Ends => self.on_state(|replica| replica.restore_ends(content)),
+            BlockKind::Ends => self.on_state(|replica| replica.restore_finished(content)),
         };
         understood.map_or_else(|what| self.wrong(what), Ok)
     }
@@ -241,7 +244,8 @@ impl<M: Machine> Restorer<M> {
         if head.partition != self.id {
             return Err(format!("a snapshot of partition {}, not {}", head.partition, self.id));
         }
-        // They are given their room at once, so their number is not believed alone.
+        // The tables are allocated from these counts, so check them against the stream length
+        // first.
         let items = head.items.iter().fold(0, |sum: u64, items| sum.saturating_add(*items));
         if items > self.length / ITEM_BYTES as u64 {
             return Err(format!("{items} items in {} bytes", self.length));
@@ -283,7 +287,7 @@ impl<M: Machine> Restorer<M> {
     }
 }
 
-/// Puts items into tables, and counts them.
+/// Returns a callback that inserts items into the tables and counts them.
 fn restore_into<'a>(
     tables: &'a mut Tables,
     restored: &'a mut [u64; STORED_TABLES],

@@ -1,143 +1,146 @@
-//! A replicated partition's snapshots: made while it serves, offered to followers that need one,
-//! installed when it is the follower.
+//! The snapshot lifecycle of a replicated partition: creating snapshots while serving, offering
+//! them to followers, and installing them on a follower.
 //!
-//! The node's archive has the files and says whose turn it is, for one snapshot is made at a time.
-//! In between the two go orders ([`ToArchive`]) and news ([`FromArchive`]):
+//! The node's snapshot store owns the files and schedules one snapshot at a time. The partition
+//! sends it requests ([`ToSnapshotStore`]) and receives events ([`FromSnapshotStore`]):
 //!
 //! ```text
-//!  here      ── Due ──▶                     ── Begin, Piece, Piece ──▶      ── End ──▶
-//!  archive              ◀── Begin (turn) ──         ◀── Written, .. ──                ◀── Durable
+//!  partition  -- Due -->             -- Begin, Piece, Piece -->      -- End -->
+//!  store                 <-- Begin --        <-- Written, .. --                 <-- Durable
 //! ```
 //!
-//! A piece is copied for each one that was written, so a request to the partition waits for one
-//! piece at most, and what is copied and not yet written is bounded. Once the snapshot is durable
-//! the log behind it may go, in memory and on disk.
+//! A new chunk is copied for each chunk that has been written. A request to the partition therefore
+//! waits for at most one chunk, and the unwritten data is bounded. Once the snapshot is durable,
+//! the log that it covers can be discarded from memory and disk.
 
 use super::Partition;
-use super::journal::{OpOutcome, Turn, lose};
+use super::proposals::{OpOutcome, ReadyOutput, fail_completions};
 use crate::replica::Replica;
 use bytes::Bytes;
 use quorate_base::ids::Now;
-use quorate_batch::machine::Machine;
-use quorate_consensus::{Incoming, Outgoing, ReplicaId, SnapshotMeta};
+use quorate_batch::machine::StateMachine;
+use quorate_consensus::{IncomingSnapshot, OutgoingSnapshot, ReplicaId, SnapshotMeta};
 
-/// Bytes of one piece, more or less: copied in a fraction of a millisecond.
+/// The approximate size of a snapshot chunk in bytes. Copying one takes a fraction of a
+/// millisecond.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
 
-/// Pieces that are copied and not written.
+/// The maximum number of chunks that are copied but not yet written.
 pub(crate) const PIECES_MAX: u32 = 3;
 
-/// A log that weighs so many times what is alive, and so many bytes at least, is not worth keeping
-/// however much log is allowed: a snapshot is made, no more often than this.
+/// The ratio of log size to live data at which a snapshot is taken, regardless of the configured
+/// log limit. The log must also have at least `IDLE_LOG_MIN` bytes, and such snapshots are at least
+/// `IDLE_LOG_EVERY_MS` apart.
 const IDLE_LOG_PART: u64 = 4;
 const IDLE_LOG_MIN: u64 = 1 << 20;
 const IDLE_LOG_EVERY_MS: u64 = 15_000;
 
-/// What an entry takes beside its bytes, in memory as on disk.
+/// The overhead of a log entry in bytes, both in memory and on disk.
 const ENTRY_OVERHEAD: u64 = 48;
 
-/// After a snapshot that could not be written, the next one waits for so long.
+/// The delay in ms before retrying after a snapshot could not be written.
 const RETRY_AFTER_MS: u64 = 10_000;
 
-/// What a partition asks of its node's archive.
+/// A request from a partition to its node's snapshot store.
 #[derive(Debug)]
-pub enum ToArchive {
-    /// A snapshot is due. [`FromArchive::Begin`] says when it is its turn.
+pub enum ToSnapshotStore {
+    /// A snapshot is due. The store replies with [`FromSnapshotStore::Begin`] when the partition may
+    /// start.
     Due,
-    /// The snapshot begins.
+    /// The start of a snapshot.
     Begin {
-        /// The last entry it holds.
+        /// The index of the last entry that the snapshot covers.
         index: u64,
-        /// What it says about itself ([`SnapshotMeta::to_bytes`]).
+        /// The encoded metadata ([`SnapshotMeta::to_bytes`]).
         meta: Vec<u8>,
     },
-    /// Its next piece, to be answered by [`FromArchive::Written`].
+    /// The next chunk. The store replies with [`FromSnapshotStore::Written`].
     Piece(Vec<u8>),
-    /// It is complete, to be answered by [`FromArchive::Durable`].
+    /// The end of the snapshot. The store replies with [`FromSnapshotStore::Durable`].
     End,
-    /// It is given up, or there is nothing to begin.
+    /// The snapshot is abandoned, or there is no state to snapshot.
     Abandon,
-    /// Stream a snapshot to a follower, to be answered by [`FromArchive::Sent`].
-    Send(Outgoing),
+    /// A request to stream a snapshot to a follower. The store replies with [`FromSnapshotStore::Sent`].
+    Send(OutgoingSnapshot),
 }
 
-/// What a partition hears of its node's archive.
+/// An event from the node's snapshot store to a partition.
 #[derive(Debug)]
-pub enum FromArchive<M> {
-    /// It is the partition's turn to make a snapshot.
+pub enum FromSnapshotStore<M> {
+    /// The partition may start its snapshot.
     Begin,
-    /// A piece is written.
+    /// A chunk has been written.
     Written,
-    /// The snapshot survives a power cut.
+    /// The snapshot has been synced to disk.
     Durable {
-        /// The length of its file.
+        /// The size of the snapshot file in bytes.
         bytes: u64,
     },
-    /// It could not be written.
+    /// The snapshot could not be written.
     Failed,
-    /// A snapshot has reached a follower, or will not.
+    /// A transfer to a follower has succeeded or failed.
     Sent {
         /// The follower.
         to: ReplicaId,
-        /// Whether it has.
+        /// Whether the follower received the snapshot.
         arrived: bool,
     },
-    /// A snapshot has come from the leader and is durable here.
-    Arrived(Box<Arrived<M>>),
+    /// A snapshot from the leader has been received and synced to disk.
+    ReceivedSnapshot(Box<ReceivedSnapshot<M>>),
 }
 
-impl<M> FromArchive<M> {
-    /// The length of the partition's newest snapshot, if that is the news.
+impl<M> FromSnapshotStore<M> {
+    /// Returns the size in bytes of the partition's newest snapshot, if this event reports one.
     pub fn snapshot_bytes(&self) -> Option<u64> {
         match self {
-            FromArchive::Durable { bytes } => Some(*bytes),
-            FromArchive::Arrived(arrived) => Some(arrived.bytes),
+            FromSnapshotStore::Durable { bytes } => Some(*bytes),
+            FromSnapshotStore::ReceivedSnapshot(arrived) => Some(arrived.bytes),
             _ => None,
         }
     }
 }
 
-/// A snapshot from the leader.
+/// A snapshot received from the leader.
 #[derive(Debug)]
-pub struct Arrived<M> {
-    /// What it says about itself.
+pub struct ReceivedSnapshot<M> {
+    /// The snapshot's metadata.
     pub meta: SnapshotMeta,
-    /// The replica made of it.
+    /// The replica restored from the snapshot.
     pub replica: Replica<M>,
-    /// The leader's message that goes with it.
+    /// The leader's raft message that accompanies the snapshot.
     pub message: Bytes,
-    /// The length of its file.
+    /// The size of the snapshot file in bytes.
     pub bytes: u64,
 }
 
-/// A snapshot that is being made.
+/// A snapshot in progress.
 #[derive(Debug)]
-struct Making {
+struct SnapshotInProgress {
     meta: SnapshotMeta,
-    /// Pieces that are not written yet.
+    /// The number of chunks that are not written yet.
     unwritten: u32,
-    /// All of it is copied.
+    /// Whether all chunks have been copied.
     copied: bool,
-    /// The log since the last snapshot, when this one began.
+    /// The bytes of log applied between the previous snapshot and the start of this one.
     since: u64,
 }
 
-/// What a partition knows of its snapshots.
+/// The snapshot state of one partition.
 #[derive(Debug)]
 pub(super) struct Snapshots<M> {
     /// Bytes of log applied since the last snapshot.
     since: u64,
-    /// The length of the last snapshot.
+    /// The size of the last snapshot in bytes.
     bytes: u64,
-    /// The archive was asked for a turn.
-    asked: bool,
-    /// None is made before.
+    /// Whether the partition is waiting for the snapshot store's permission to start.
+    requested: bool,
+    /// The earliest monotonic time in ms for the next snapshot.
     not_before: u64,
-    /// When the last one was made, or its failure told.
-    made: u64,
-    making: Option<Making>,
-    /// What has come and is not installed.
-    arrived: Option<Box<Arrived<M>>>,
+    /// The monotonic time in ms at which the last snapshot became durable.
+    completed_at: u64,
+    in_progress: Option<SnapshotInProgress>,
+    /// A received snapshot that is not installed yet.
+    arrived: Option<Box<ReceivedSnapshot<M>>>,
 }
 
 impl<M> Default for Snapshots<M> {
@@ -145,29 +148,30 @@ impl<M> Default for Snapshots<M> {
         Snapshots {
             since: 0,
             bytes: 0,
-            asked: false,
+            requested: false,
             not_before: 0,
-            made: 0,
-            making: None,
+            completed_at: 0,
+            in_progress: None,
             arrived: None,
         }
     }
 }
 
 impl<M> Snapshots<M> {
-    /// An entry of so many bytes was applied.
+    /// Counts an applied entry of this size towards the next snapshot.
     pub(super) fn applied(&mut self, bytes: usize) {
         self.since += bytes as u64 + ENTRY_OVERHEAD;
     }
 }
 
-/// A snapshot's name between the group and the archive.
+/// Returns the token by which raft and the snapshot store identify a snapshot.
 fn token(meta: &SnapshotMeta) -> Bytes {
     Bytes::copy_from_slice(&meta.index.to_le_bytes())
 }
 
-impl<M: Machine> Partition<M> {
-    /// The partition was recovered from this snapshot, of so many bytes, and its log.
+impl<M: StateMachine> Partition<M> {
+    /// Records the metadata and size of the snapshot from which the partition was recovered, and
+    /// offers that snapshot to followers.
     pub fn recovered_from(&mut self, meta: SnapshotMeta, bytes: u64) {
         self.snapshots.bytes = bytes;
         if let Some(journal) = &mut self.journal {
@@ -176,109 +180,118 @@ impl<M: Machine> Partition<M> {
         }
     }
 
-    /// Bytes of log that a restart would have to apply, as far as they are applied now.
+    /// Returns the bytes of log applied since the last snapshot, which a restart would have to
+    /// replay.
     pub fn log_since_snapshot(&self) -> u64 {
         self.snapshots.since
     }
 
-    /// Whether the log has grown by so many bytes since the last snapshot, and by as many as that
-    /// has; or is little but history. Where memory is scarce history does not wait.
+    /// Returns whether a snapshot is due. It is due once the log has grown by both `after` bytes
+    /// and the size of the last snapshot, or consists mostly of obsolete writes. If memory is
+    /// `scarce`, the second case ignores its minimum interval.
     pub(crate) fn snapshot_is_due(&self, after: u64, mono: u64, scarce: bool) -> bool {
-        // However little log is allowed, snapshots write no more than the log does.
+        // Even with a small log limit, snapshots must not write more bytes than the log does.
         let worth = self.snapshots.bytes;
         self.journal.is_some()
             && (self.snapshots.since >= after.max(worth).max(1)
-                || self.log_is_history(mono, scarce))
+                || self.log_is_mostly_obsolete(mono, scarce))
             && self.snapshots.not_before <= mono
     }
 
-    /// Whether the log since the last snapshot is much longer than what is alive, and has been left
-    /// alone for long enough.
-    fn log_is_history(&self, mono: u64, scarce: bool) -> bool {
-        let Snapshots { since, made, .. } = self.snapshots;
+    /// Returns whether the log since the last snapshot is much larger than the live data. Unless
+    /// memory is `scarce`, the minimum interval must also have passed.
+    fn log_is_mostly_obsolete(&self, mono: u64, scarce: bool) -> bool {
+        let Snapshots { since, completed_at, .. } = self.snapshots;
         since >= IDLE_LOG_MIN
-            && (scarce || mono >= made + IDLE_LOG_EVERY_MS)
+            && (scarce || mono >= completed_at + IDLE_LOG_EVERY_MS)
             && since / IDLE_LOG_PART >= self.replica.tables().bytes() as u64
     }
 
-    /// Asks for a snapshot, unless one is asked for or being made.
-    pub(crate) fn ask_for_snapshot(&mut self, orders: &mut Vec<ToArchive>) {
-        if self.journal.is_some() && !self.snapshots.asked && self.snapshots.making.is_none() {
-            self.snapshots.asked = true;
-            orders.push(ToArchive::Due);
+    /// Requests a snapshot, unless one is already requested or in progress.
+    pub(crate) fn request_snapshot(&mut self, requests: &mut Vec<ToSnapshotStore>) {
+        if self.journal.is_some()
+            && !self.snapshots.requested
+            && self.snapshots.in_progress.is_none()
+        {
+            self.snapshots.requested = true;
+            requests.push(ToSnapshotStore::Due);
         }
     }
 
-    /// Takes the archive's news. A number says that a durable snapshot holds everything up to that
-    /// entry, so that the log need not.
-    pub fn archived(
+    /// Handles an event from the snapshot store. When a snapshot becomes durable, returns the index
+    /// up to which the log can be discarded.
+    pub fn on_snapshot_event(
         &mut self,
-        news: FromArchive<M>,
+        event: FromSnapshotStore<M>,
         now: Now,
-        orders: &mut Vec<ToArchive>,
+        requests: &mut Vec<ToSnapshotStore>,
     ) -> Option<u64> {
-        match news {
-            FromArchive::Begin => self.begin_snapshot(orders),
-            FromArchive::Written => {
-                if let Some(making) = &mut self.snapshots.making {
+        match event {
+            FromSnapshotStore::Begin => self.begin_snapshot(requests),
+            FromSnapshotStore::Written => {
+                if let Some(making) = &mut self.snapshots.in_progress {
                     making.unwritten = making.unwritten.saturating_sub(1);
                 }
-                self.copy_some(orders);
+                self.copy_chunks(requests);
             }
-            FromArchive::Durable { bytes } => return self.snapshot_is_durable(bytes, now.mono),
-            FromArchive::Failed => {
+            FromSnapshotStore::Durable { bytes } => {
+                return self.snapshot_is_durable(bytes, now.mono);
+            }
+            FromSnapshotStore::Failed => {
                 self.replica.abandon_snapshot();
-                self.snapshots.making = None;
-                self.snapshots.asked = false;
+                self.snapshots.in_progress = None;
+                self.snapshots.requested = false;
                 self.snapshots.not_before = now.mono + RETRY_AFTER_MS;
             }
-            FromArchive::Sent { to, arrived } => {
+            FromSnapshotStore::Sent { to, arrived } => {
                 if let Some(journal) = &mut self.journal {
                     journal.group_mut().report_snapshot(to, arrived);
                 }
             }
-            FromArchive::Arrived(arrived) => self.snapshot_arrived(arrived, now),
+            FromSnapshotStore::ReceivedSnapshot(arrived) => self.snapshot_arrived(arrived, now),
         }
         None
     }
 
-    fn begin_snapshot(&mut self, orders: &mut Vec<ToArchive>) {
-        self.snapshots.asked = false;
+    fn begin_snapshot(&mut self, requests: &mut Vec<ToSnapshotStore>) {
+        self.snapshots.requested = false;
         let meta = self.journal.as_ref().and_then(|journal| journal.group().snapshot_meta());
-        let Some(meta) = meta else { return orders.push(ToArchive::Abandon) };
+        let Some(meta) = meta else { return requests.push(ToSnapshotStore::Abandon) };
         let mut piece = Vec::with_capacity(PIECE_BYTES);
         self.replica.begin_snapshot(&mut piece);
-        orders.push(ToArchive::Begin { index: meta.index, meta: meta.to_bytes() });
-        orders.push(ToArchive::Piece(piece));
+        requests.push(ToSnapshotStore::Begin { index: meta.index, meta: meta.to_bytes() });
+        requests.push(ToSnapshotStore::Piece(piece));
         let since = self.snapshots.since;
-        self.snapshots.making = Some(Making { meta, unwritten: 1, copied: false, since });
+        self.snapshots.in_progress =
+            Some(SnapshotInProgress { meta, unwritten: 1, copied: false, since });
     }
 
-    /// Copies one more piece, unless enough of them wait to be written.
-    fn copy_some(&mut self, orders: &mut Vec<ToArchive>) {
-        let Some(making) = &mut self.snapshots.making else { return };
-        // The first pieces are small: the pipe fills with the first word of them.
+    /// Copies further chunks until the limit of unwritten chunks is reached.
+    fn copy_chunks(&mut self, requests: &mut Vec<ToSnapshotStore>) {
+        let Some(making) = &mut self.snapshots.in_progress else { return };
+        // The first chunk is small, so its acknowledgement fills the pipeline with several more.
         while !making.copied && making.unwritten < PIECES_MAX {
             let mut piece = Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 4);
             making.copied = !self.replica.snapshot_step(&mut piece, PIECE_BYTES);
             if !piece.is_empty() {
                 making.unwritten += 1;
-                orders.push(ToArchive::Piece(piece));
+                requests.push(ToSnapshotStore::Piece(piece));
             }
             if making.copied {
-                orders.push(ToArchive::End);
+                requests.push(ToSnapshotStore::End);
             }
         }
     }
 
     fn snapshot_is_durable(&mut self, bytes: u64, mono: u64) -> Option<u64> {
-        let Making { meta, since, .. } = self.snapshots.making.take()?;
-        (self.snapshots.bytes, self.snapshots.made) = (bytes, mono);
+        let SnapshotInProgress { meta, since, .. } = self.snapshots.in_progress.take()?;
+        (self.snapshots.bytes, self.snapshots.completed_at) = (bytes, mono);
         self.snapshots.since = self.snapshots.since.saturating_sub(since);
         let index = meta.index;
         let group = self.journal.as_mut()?.group_mut();
         group.compact(index, bytes);
-        // One that says of members what was before is of use to the log alone.
+        // A snapshot with an outdated membership can compact the log, but must not be sent to
+        // followers.
         if meta.members == *group.members() {
             let token = token(&meta);
             group.offer_snapshot(meta, token);
@@ -286,16 +299,17 @@ impl<M: Machine> Partition<M> {
         Some(index)
     }
 
-    /// Gives up the snapshot that is being made.
-    fn stop_making(&mut self, orders: &mut Vec<ToArchive>) {
-        if self.snapshots.making.take().is_some() {
+    /// Abandons the snapshot in progress, if any.
+    fn abort_snapshot(&mut self, requests: &mut Vec<ToSnapshotStore>) {
+        if self.snapshots.in_progress.take().is_some() {
             self.replica.abandon_snapshot();
-            orders.push(ToArchive::Abandon);
+            requests.push(ToSnapshotStore::Abandon);
         }
     }
 
-    /// Has the group step the leader's message; [`Partition::install`] follows if it agrees.
-    fn snapshot_arrived(&mut self, arrived: Box<Arrived<M>>, now: Now) {
+    /// Passes the leader's snapshot message to raft. [`Partition::install`] follows if raft accepts
+    /// the snapshot.
+    fn snapshot_arrived(&mut self, arrived: Box<ReceivedSnapshot<M>>, now: Now) {
         let id = self.id;
         let Some(journal) = &mut self.journal else { return };
         match journal.group_mut().step(&arrived.message, now) {
@@ -304,34 +318,39 @@ impl<M: Machine> Partition<M> {
         }
     }
 
-    /// The group goes on from a snapshot that has arrived: so does the replica.
+    /// Replaces the replica with the received snapshot that raft has accepted.
     ///
     /// # Errors
-    /// When it has not: the message was stepped alone.
-    pub(super) fn install(&mut self, incoming: &Incoming, turn: &mut Turn) -> Result<(), String> {
+    /// Fails if raft accepted the message but the snapshot data has not arrived.
+    pub(super) fn install(
+        &mut self,
+        incoming: &IncomingSnapshot,
+        turn: &mut ReadyOutput,
+    ) -> Result<(), String> {
         let index = incoming.meta.index;
         let arrived = self.snapshots.arrived.take().filter(|arrived| arrived.meta.index == index);
         let Some(arrived) = arrived else {
             return Err(format!("partition {}: snapshot {index} has not arrived", self.id));
         };
-        self.stop_making(&mut turn.orders);
-        let Arrived { meta, replica, bytes, .. } = *arrived;
+        self.abort_snapshot(&mut turn.snapshot_requests);
+        let ReceivedSnapshot { meta, replica, bytes, .. } = *arrived;
         self.replica = replica;
         (self.snapshots.since, self.snapshots.bytes) = (0, bytes);
         log::info!(target: "raft", "partition {} goes on from a snapshot of entry {index}", self.id);
         let Some(journal) = &mut self.journal else { return Ok(()) };
-        // Whether entries of an earlier office are in it cannot be told.
-        while journal.flights.front().is_some_and(|flight| flight.position.index <= index) {
-            let Some(flight) = journal.flights.pop_front() else { break };
-            lose(flight.completions, OpOutcome::Unknown, turn);
+        // The snapshot may or may not include the entries that this node proposed as an earlier
+        // leader.
+        while journal.in_flight.front().is_some_and(|flight| flight.position.index <= index) {
+            let Some(flight) = journal.in_flight.pop_front() else { break };
+            fail_completions(flight.completions, OpOutcome::Unknown, turn);
         }
         let token = token(&meta);
         journal.group_mut().offer_snapshot(meta, token);
         Ok(())
     }
 
-    /// What has arrived and was not installed by now is of no use: the group had got that far by
-    /// itself.
+    /// Drops a received snapshot that raft did not install, because the log had already reached its
+    /// index.
     pub(super) fn drop_arrived(&mut self) {
         self.snapshots.arrived = None;
     }

@@ -1,122 +1,155 @@
-//! Pub/sub: who subscribes to what on which node, and messages on their way there.
+//! Cluster-wide pub/sub: subscribers on any node receive messages published on any other node.
 //!
-//! Every arbiter of every node has an [`Exchange`]: its own subscribers, and how many there are at
-//! each other arbiter of the cluster. So the arbiter that a `PUBLISH` comes to knows by itself whom
-//! it reaches and how many they are. Messages go to those arbiters only, each node hears of a message
-//! once ([`Post`]), and nothing is sent again: a message is delivered once or never.
+//! Broadcasting every message to every node would not scale, and `PUBLISH` must return the number
+//! of receivers. Each worker thread therefore has an [`SubscriptionTable`], which holds its own subscribers
+//! and the subscriber counts of all other worker threads in the cluster. A publisher finds the
+//! destinations and computes its reply locally.
 //!
-//! An arbiter whose number of subscribers to a topic changes announces the new number to all others
-//! ([`announcements`]). A client's `SUBSCRIBE` is confirmed once all that can be reached have it, so
-//! whatever is published after the confirmation finds the client, wherever it is published. Links
-//! keep their order, and numbers are whole: a lost announcement is made good by the next one, and a new
-//! link begins with all of them.
+//! # Guarantees
+//!
+//! - Delivery is at most once. Messages are never retransmitted, so a lost link loses the messages
+//!   in flight.
+//! - `SUBSCRIBE` is confirmed only after all responsive nodes have acknowledged it. A message
+//!   published on any of them after the confirmation is routed to the client.
+//!
+//! # Example
+//!
+//! ```text
+//!  client A       node 1                       node 2        client B
+//!     │ SUBSCRIBE news ▶ ├── update: news = 1 ──▶ │
+//!     │                  ◀──── acknowledgement ───┤
+//!     ◀── confirmation ──┤                        ◀ PUBLISH news hi │
+//!     ◀── "hi" ──────────◀──── publish batch ─────┼─── reply: 1 ────▶
+//! ```
+//!
+//! Node 2 sends the message to node 1 once, however many clients or worker threads subscribe there.
+//!
+//! A **topic** is a channel, a pattern, a shard channel or the stream of key invalidations. A
+//! **subscription update** carries a worker thread's new subscriber counts for some topics. The
+//! counts are absolute and links preserve order, so a later update for a topic repairs a lost one.
+//! A new link starts with a full sync of all counts.
+//!
+//! # Modules
+//!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | `table` | One worker thread's table of local and remote subscribers. |
+//! | `patterns` | The prefix index for pattern subscriptions. |
+//! | `subscriptions` | One client's subscriptions and their limits. |
+//! | [`updates`] | Subscription updates and their acknowledgements. |
+//! | `batch` | The encoding of a batch of messages ([`PublishBatch`]). |
+//! | `window` | Flow control for the batches to one node. |
+//! | `tracking` | Client-side caching (`CLIENT TRACKING`). |
 
 #![forbid(unsafe_code)]
 
-pub mod announcements;
-mod exchange;
+mod batch;
 mod patterns;
-mod post;
 mod subscriptions;
+mod table;
 #[cfg(test)]
 mod tests;
 mod tracking;
-mod traffic;
+pub mod updates;
+mod window;
 
-pub use self::exchange::{Exchange, Reached};
+pub use self::batch::{PublishBatch, PublishedMessage, worker_bit};
 pub(crate) use self::patterns::pattern_cost;
-pub use self::post::{Post, Posted, arbiter_bit};
 pub use self::subscriptions::{Subscriptions, TopicCounts};
+pub use self::table::{Recipients, SubscriptionTable};
 pub use self::tracking::{TrackedKeys, TrackingMode};
-pub use self::traffic::Traffic;
+pub use self::window::SendWindow;
 
 use quorate_base::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// A rule of messages that can be broken on purpose, as those of [`quorate_base::rules`] can.
+/// A pub/sub rule that a test can disable on purpose, like the rules in [`quorate_base::rules`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MessageRule {
-    /// A subscription is confirmed once all that answer know of it.
-    SubscriptionsAreHeard,
-    /// A new link begins with all subscribers there are.
-    LinksBeginWithAll,
-    /// Who was not named as a link began is gone.
-    UnnamedAreGone,
-    /// An announced number replaces the one before it.
-    NumbersReplace,
+    /// A subscription is confirmed only after all responsive recipients have acknowledged it.
+    SubscriptionsAreAcknowledged,
+    /// A new link starts with a full sync of all subscriber counts.
+    LinksStartWithFullSync,
+    /// A topic that a full sync omits has no subscribers at the sender.
+    FullSyncRemovesOmittedTopics,
+    /// A new subscriber count replaces the previous one.
+    CountsAreAbsolute,
 }
 
 #[cfg(test)]
 impl MessageRule {
-    /// All of them.
+    /// All rules.
     pub(crate) const ALL: [MessageRule; 4] = [
-        MessageRule::SubscriptionsAreHeard,
-        MessageRule::LinksBeginWithAll,
-        MessageRule::UnnamedAreGone,
-        MessageRule::NumbersReplace,
+        MessageRule::SubscriptionsAreAcknowledged,
+        MessageRule::LinksStartWithFullSync,
+        MessageRule::FullSyncRemovesOmittedTopics,
+        MessageRule::CountsAreAbsolute,
     ];
 }
 
-/// What clients subscribe to.
+/// The kind of topic to which a client subscribes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TopicKind {
     /// A channel (`SUBSCRIBE`).
     Channel,
     /// All channels whose names match a pattern (`PSUBSCRIBE`).
     Pattern,
-    /// A channel of those that Redis Cluster keeps by slots (`SSUBSCRIBE`). They have names of their own.
+    /// A shard channel (`SSUBSCRIBE`), which Redis Cluster routes by slot. Shard channels have
+    /// their own namespace.
     Shard,
-    /// Changes of keys, for clients that have copies of some (`CLIENT TRACKING`). It has no name.
+    /// Key invalidations for client-side caching (`CLIENT TRACKING`). This topic has no name.
     Change,
 }
 
-/// Where subscribers are connected.
+/// The cluster-wide id of a worker thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ArbiterId {
+pub struct WorkerId {
     /// The node.
     pub node: NodeId,
-    /// The arbiter there.
-    pub arbiter: u16,
+    /// The index of the worker thread on that node.
+    pub worker: u16,
 }
 
-/// The longest name of a channel and the longest pattern, in bytes: they are compared with each other.
+/// The maximum length of a channel name or a pattern, in bytes. It bounds the cost of one match.
 pub const CHANNEL_BYTES_MAX: usize = 1 << 10;
 
-/// What one client may subscribe to: names, with what each costs beside its bytes.
+/// The maximum total size of one client's subscriptions, in bytes, including their overhead.
 pub(crate) const CLIENT_BYTES_MAX: usize = 16 << 20;
 
-/// What each subscription counts for beside the bytes of its name.
+/// The overhead charged for each subscription in addition to its name, in bytes.
 pub(crate) const TOPIC_BYTES: usize = 64;
 
-/// What patterns of one client may cost ([`pattern_cost`]), and those of all clients of the cluster together:
-/// whatever is published is compared with them.
+/// The maximum total cost ([`pattern_cost`]) of one client's patterns. Every published message may
+/// have to be matched against them.
 pub(crate) const CLIENT_PATTERNS_MAX: usize = 128 << 10;
-/// See [`CLIENT_PATTERNS_MAX`].
+/// The maximum total cost of all patterns in the cluster. See [`CLIENT_PATTERNS_MAX`].
 pub(crate) const PATTERNS_MAX: usize = 1 << 20;
 
-/// What became of an arbiter's messages, and what it knows of subscribers.
+/// The pub/sub statistics of one worker thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MessageCounts {
-    /// Published by its clients, or for them.
+    /// Messages published by this thread's clients or on their behalf.
     pub published: u64,
-    /// Given to its clients.
+    /// Messages delivered to this thread's clients.
     pub delivered: u64,
-    /// Not known to have reached a node that had subscribers: one for each message and node.
+    /// Messages that may not have reached a node with subscribers, counted once per message and
+    /// node.
     pub lost: u64,
-    /// Channels of the cluster that have subscribers.
+    /// The number of channels with subscribers in the cluster.
     pub channels: usize,
-    /// Patterns of the cluster.
+    /// The number of subscribed patterns in the cluster.
     pub patterns: usize,
-    /// Shard channels of the cluster that have subscribers.
+    /// The number of shard channels with subscribers in the cluster.
     pub shards: usize,
-    /// Its clients that keep copies of keys.
+    /// The number of this thread's clients that use client-side caching.
     pub tracking: usize,
-    /// Keys that they may have.
+    /// The number of keys that these clients may have cached.
     pub tracked: usize,
 }
 
 impl MessageCounts {
-    /// Adds another arbiter's. Of subscribers both know the same.
+    /// Adds another worker thread's statistics. The cluster-wide counts are copied instead of
+    /// summed.
     pub fn add(&mut self, other: &MessageCounts) {
         self.published += other.published;
         self.delivered += other.delivered;

@@ -1,100 +1,103 @@
-//! Patterns of channels, found by how they begin.
+//! An index of channel patterns by literal prefix.
 //!
-//! A message is compared with every pattern that begins as its channel does, up to the first character
-//! that stands for others. So a million patterns like `user:17:*` cost a message a look-up for each length
-//! of such a beginning.
+//! A pattern's prefix is the text before its first special character. A message is matched only
+//! against the patterns whose prefix starts its channel name. A million patterns like `user:17:*`
+//! thus cost one lookup per distinct prefix length.
 
-use super::exchange::{Audience, NameHasher};
+use super::table::{NameHasher, Subscribers};
 use hashbrown::HashMap;
 use quorate_store::glob;
 use std::collections::BTreeMap;
 
-/// Patterns that begin alike.
-type PatternGroup<L> = BTreeMap<Box<[u8]>, Audience<L>>;
+/// Patterns with the same prefix.
+type PatternGroup<L> = BTreeMap<Box<[u8]>, Subscribers<L>>;
 
-/// Who subscribes to which patterns.
+/// The subscribers of all patterns.
 #[derive(Debug)]
 pub(super) struct Patterns<L> {
-    /// By what stands before the first special character.
+    /// The patterns, grouped by prefix.
     groups: HashMap<Box<[u8]>, PatternGroup<L>, NameHasher>,
-    /// How many beginnings there are of each length.
+    /// The number of distinct prefixes of each length.
     lengths: BTreeMap<usize, usize>,
-    /// Patterns there are.
+    /// The number of patterns.
     len: usize,
-    /// What they cost together.
+    /// The total cost of all patterns.
     cost: usize,
 }
 
-/// What stands in a pattern before the first special character.
-pub(super) fn beginning(pattern: &[u8]) -> &[u8] {
+/// Returns the part of a pattern before its first special character.
+pub(super) fn literal_prefix(pattern: &[u8]) -> &[u8] {
     let special = |byte: &u8| matches!(byte, b'*' | b'?' | b'[' | b'\\');
     &pattern[..pattern.iter().position(special).unwrap_or(pattern.len())]
 }
 
-/// What stands behind the first star, if it is more than text and stars.
-fn has_late_classes(pattern: &[u8]) -> bool {
+/// Returns whether a `?`, a character class or an escape follows the first `*`.
+fn has_special_after_star(pattern: &[u8]) -> bool {
     let star = pattern.iter().position(|byte| *byte == b'*').unwrap_or(pattern.len());
     pattern[star..].iter().any(|byte| matches!(byte, b'?' | b'[' | b'\\'))
 }
 
-/// What it costs at most to compare a channel with a pattern: about as many steps for each byte of its
-/// name, in 64ths. Text behind a star is searched for, and costs what the name is long; where characters
-/// behind it stand for others, each place has to be tried.
+/// Estimates the worst-case cost of matching a channel against a pattern, in 64ths of a step per
+/// byte of the channel name.
+///
+/// Plain text after a `*` is found by a substring search in linear time. If other special
+/// characters follow the `*`, the pattern must be tried at every position.
 pub(crate) fn pattern_cost(pattern: &[u8]) -> usize {
-    match has_late_classes(pattern) {
+    match has_special_after_star(pattern) {
         true => super::TOPIC_BYTES * pattern.len(),
         false => super::TOPIC_BYTES + pattern.len(),
     }
 }
 
 impl<L> Patterns<L> {
-    /// None, to be found by this hash.
+    /// Creates an empty index that uses this hasher.
     pub(super) fn new(hasher: NameHasher) -> Patterns<L> {
         let groups = HashMap::with_hasher(hasher);
         Patterns { groups, lengths: BTreeMap::new(), len: 0, cost: 0 }
     }
 
-    /// How many there are.
+    /// Returns the number of patterns.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// What they cost together.
+    /// Returns the total cost of all patterns.
     pub(super) fn cost(&self) -> usize {
         self.cost
     }
 
-    /// Who subscribes to a pattern.
-    pub(super) fn get(&self, pattern: &[u8]) -> Option<&Audience<L>> {
-        self.groups.get(beginning(pattern))?.get(pattern)
+    /// Returns the subscribers of a pattern.
+    pub(super) fn get(&self, pattern: &[u8]) -> Option<&Subscribers<L>> {
+        self.groups.get(literal_prefix(pattern))?.get(pattern)
     }
 
-    /// Changes who subscribes to a pattern. One without subscribers is forgotten.
-    pub(super) fn change(&mut self, pattern: &[u8], change: impl FnOnce(&mut Audience<L>)) {
-        let begin = beginning(pattern);
-        if let Some(audience) = self.groups.get_mut(begin).and_then(|group| group.get_mut(pattern))
+    /// Modifies the subscribers of a pattern, and removes the pattern if none remain.
+    pub(super) fn change(&mut self, pattern: &[u8], change: impl FnOnce(&mut Subscribers<L>)) {
+        let begin = literal_prefix(pattern);
+        if let Some(subscribers) =
+            self.groups.get_mut(begin).and_then(|group| group.get_mut(pattern))
         {
-            change(audience);
-            if audience.is_empty() {
+            change(subscribers);
+            if subscribers.is_empty() {
                 self.remove(pattern);
             }
             return;
         }
-        let mut audience = Audience::default();
-        change(&mut audience);
-        if audience.is_empty() {
+        let mut subscribers = Subscribers::default();
+        change(&mut subscribers);
+        if subscribers.is_empty() {
             return;
         }
         if !self.groups.contains_key(begin) {
             *self.lengths.entry(begin.len()).or_default() += 1;
         }
-        self.groups.entry_ref(begin).or_default().insert(pattern.into(), audience);
+        self.groups.entry_ref(begin).or_default().insert(pattern.into(), subscribers);
         self.len += 1;
         self.cost += pattern_cost(pattern);
     }
 
     fn remove(&mut self, pattern: &[u8]) {
-        let begin = beginning(pattern);
+        let begin = literal_prefix(pattern);
         let Some(group) = self.groups.get_mut(begin) else { return };
         if group.remove(pattern).is_none() {
             return;
@@ -112,34 +115,34 @@ impl<L> Patterns<L> {
         }
     }
 
-    /// Changes who subscribes to each pattern.
-    pub(super) fn change_all(&mut self, mut change: impl FnMut(&mut Audience<L>)) {
+    /// Modifies the subscribers of every pattern, and removes the patterns that have none left.
+    pub(super) fn change_all(&mut self, mut change: impl FnMut(&mut Subscribers<L>)) {
         let mut empty = Vec::new();
-        for (pattern, audience) in self.groups.values_mut().flatten() {
-            change(audience);
-            if audience.is_empty() {
+        for (pattern, subscribers) in self.groups.values_mut().flatten() {
+            change(subscribers);
+            if subscribers.is_empty() {
                 empty.push(pattern.clone());
             }
         }
         empty.iter().for_each(|pattern| self.remove(pattern));
     }
 
-    /// All patterns.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], &Audience<L>)> {
-        self.groups.values().flatten().map(|(pattern, audience)| (&**pattern, audience))
+    /// Returns all patterns with their subscribers.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], &Subscribers<L>)> {
+        self.groups.values().flatten().map(|(pattern, subscribers)| (&**pattern, subscribers))
     }
 
-    /// Visits the patterns that a channel's name matches.
+    /// Calls `visit` for each pattern that matches the channel.
     pub(super) fn matching<'a>(
         &'a self,
         channel: &[u8],
-        mut visit: impl FnMut(&'a [u8], &'a Audience<L>),
+        mut visit: impl FnMut(&'a [u8], &'a Subscribers<L>),
     ) {
         for &length in self.lengths.keys().take_while(|length| **length <= channel.len()) {
             let Some(group) = self.groups.get(&channel[..length]) else { continue };
-            for (pattern, audience) in group {
+            for (pattern, subscribers) in group {
                 if glob::matches(&pattern[length..], &channel[length..], false) {
-                    visit(pattern, audience);
+                    visit(pattern, subscribers);
                 }
             }
         }
@@ -151,14 +154,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_are_found_by_their_beginning() {
+    fn patterns_are_found_by_prefix() {
         let hasher = NameHasher::with_seed(1, foldhash::SharedSeed::global_fixed());
         let mut patterns: Patterns<u8> = Patterns::new(hasher);
         let all =
             ["*", "news.*", "news.[ab]", "n?ws.a", "news.a", "new\\s.a", "old.*", "newsletter"];
         for pattern in all {
-            patterns.change(pattern.as_bytes(), |audience| {
-                audience.here.insert(1, 0);
+            patterns.change(pattern.as_bytes(), |subscribers| {
+                subscribers.local.insert(1, 0);
             });
         }
         let matching = |patterns: &Patterns<u8>, channel: &[u8]| {
@@ -175,8 +178,8 @@ mod tests {
         let cost: usize = all.iter().map(|one| pattern_cost(one.as_bytes())).sum();
         assert_eq!(patterns.cost(), cost);
         for pattern in all {
-            patterns.change(pattern.as_bytes(), |audience| {
-                audience.here.remove(&1);
+            patterns.change(pattern.as_bytes(), |subscribers| {
+                subscribers.local.remove(&1);
             });
             assert!(patterns.get(pattern.as_bytes()).is_none());
         }

@@ -1,4 +1,4 @@
-//! What one client subscribes to.
+//! One client's subscriptions, and the limits on them.
 
 use super::{
     CHANNEL_BYTES_MAX, CLIENT_BYTES_MAX, CLIENT_PATTERNS_MAX, PATTERNS_MAX, TOPIC_BYTES, TopicKind,
@@ -6,17 +6,18 @@ use super::{
 };
 use std::collections::BTreeSet;
 
-/// The topics of a client.
+/// The topics to which one client subscribes.
 #[derive(Debug, Default)]
 pub struct Subscriptions {
     topics: BTreeSet<(TopicKind, Box<[u8]>)>,
-    /// Bytes of them, and what the patterns among them cost.
+    /// The total size of the topics in bytes, including overhead. `patterns` is the total cost of
+    /// the patterns.
     bytes: usize,
     patterns: usize,
     counts: TopicCounts,
 }
 
-/// How many topics of each kind a client subscribes to.
+/// The number of one client's subscriptions of each kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TopicCounts {
     /// Channels.
@@ -28,14 +29,15 @@ pub struct TopicCounts {
 }
 
 impl TopicCounts {
-    /// Whether it subscribes to anything.
+    /// Returns whether the client has any subscription.
     #[inline]
     pub fn any(&self) -> bool {
         self.channels + self.patterns + self.shards > 0
     }
 
-    /// What a client is told with each confirmation: shard channels are counted apart.
-    pub fn told(&self, kind: TopicKind) -> usize {
+    /// Returns the count to include in a subscribe or unsubscribe confirmation. Shard channels are
+    /// counted separately.
+    pub fn reply_count(&self, kind: TopicKind) -> usize {
         match kind {
             TopicKind::Shard => self.shards,
             _ => self.channels + self.patterns,
@@ -52,17 +54,17 @@ impl TopicCounts {
 }
 
 impl Subscriptions {
-    /// How many there are.
+    /// Returns the number of subscriptions of each kind.
     #[inline]
     pub fn counts(&self) -> TopicCounts {
         self.counts
     }
 
-    /// Whether the client may subscribe to these topics too, where the patterns of the whole cluster
-    /// cost `all_patterns`.
+    /// Checks that the client may add these topics. `all_patterns` is the total cost of all
+    /// patterns in the cluster.
     ///
     /// # Errors
-    /// Its reply, if not.
+    /// Returns the error reply for the client if a limit would be exceeded.
     pub fn admit<'n>(
         &self,
         kind: TopicKind,
@@ -105,7 +107,7 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// Adds a topic. False if it is there.
+    /// Adds a topic. Returns false if it was already present.
     pub fn add(&mut self, kind: TopicKind, name: &[u8]) -> bool {
         if !self.topics.insert((kind, name.into())) {
             return false;
@@ -116,7 +118,7 @@ impl Subscriptions {
         true
     }
 
-    /// Removes a topic. False if it is not there.
+    /// Removes a topic. Returns false if it was not present.
     pub fn remove(&mut self, kind: TopicKind, name: &[u8]) -> bool {
         if !self.topics.remove(&(kind, name.into())) {
             return false;
@@ -127,13 +129,13 @@ impl Subscriptions {
         true
     }
 
-    /// The names of all topics of a kind.
+    /// Returns the names of all topics of one kind.
     pub fn names(&self, kind: TopicKind) -> Vec<Box<[u8]>> {
         let all = self.topics.iter().filter(|(other, _)| *other == kind);
         all.map(|(_, name)| name.clone()).collect()
     }
 
-    /// Removes all topics, and tells which they were.
+    /// Removes and returns all topics.
     pub fn clear(&mut self) -> impl ExactSizeIterator<Item = (TopicKind, Box<[u8]>)> + use<> {
         std::mem::take(self).topics.into_iter()
     }
@@ -149,7 +151,7 @@ mod tests {
         let mut own = Subscriptions::default();
         assert!(own.add(Channel, b"a") && own.add(Pattern, b"a") && own.add(Shard, b"a"));
         assert!(!own.add(Channel, b"a"));
-        assert_eq!((own.counts().told(Channel), own.counts().told(Shard)), (2, 1));
+        assert_eq!((own.counts().reply_count(Channel), own.counts().reply_count(Shard)), (2, 1));
         assert!(own.remove(Channel, b"a") && !own.remove(Channel, b"a"));
         assert_eq!(own.names(Pattern), [Box::from(&b"a"[..])]);
         assert_eq!(own.clear().count(), 2);
@@ -157,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_cost_others_too_much_is_refused() {
+    fn subscriptions_over_limit_are_rejected() {
         let mut own = Subscriptions::default();
         let most = CLIENT_PATTERNS_MAX / pattern_cost(&[b'*'; 63]);
         let all: Vec<Vec<u8>> =
@@ -167,7 +169,7 @@ mod tests {
         assert!(own.admit(Pattern, names(), 0).is_ok());
         assert!(own.admit(Pattern, names(), PATTERNS_MAX - CLIENT_PATTERNS_MAX / 4).is_err());
         names().for_each(|name| assert!(own.add(Pattern, name)));
-        // What is there already costs nothing.
+        // Existing subscriptions add no cost.
         assert!(own.admit(Pattern, names(), 0).is_ok());
         let others = || other.iter().map(Vec::as_slice);
         assert!(own.admit(Pattern, others(), 0).is_err());

@@ -1,8 +1,10 @@
-//! Exchanges of several nodes, wired as their arbiters wire them, over links that break and messages that
-//! arrive in any order between different ones.
+//! A randomised test of several nodes' subscription tables, connected as in production. Links break
+//! at random, and messages on different links arrive in any order.
 
-use super::announcements::{Announcement, Announcements, Hearer};
-use super::{ArbiterId, Exchange, MessageRule, Post, Posted, TopicKind, arbiter_bit};
+use super::updates::{SubscriptionUpdate, UpdateAcks, UpdateRecipient};
+use super::{
+    MessageRule, PublishBatch, PublishedMessage, SubscriptionTable, TopicKind, WorkerId, worker_bit,
+};
 use quorate_base::ids::NodeId;
 use quorate_base::rules::broken;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -10,31 +12,32 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 const NODES: u16 = 3;
 const CHANNELS: [&[u8]; 2] = [b"news", b"old"];
 
-/// Words between two nodes, each with one arbiter.
-enum Spoken {
-    Announced(Announcement),
+/// A message between two nodes, each of which has one worker thread.
+enum NodeMessage {
+    Announced(SubscriptionUpdate),
     Known(u64),
     Published(Vec<u8>),
 }
 
 struct Node {
-    exchange: Exchange<()>,
-    announcements: Announcements,
-    /// The clients that have asked to subscribe: the channel, and the announcement that tells of them.
+    exchange: SubscriptionTable<()>,
+    announcements: UpdateAcks,
+    /// The unconfirmed subscriptions: the client, the channel, and the sequence number of the
+    /// update.
     waiting: Vec<(u64, &'static [u8], u64)>,
-    /// Those that were told that they do.
+    /// The confirmed subscriptions.
     confirmed: BTreeSet<(u64, &'static [u8])>,
 }
 
 struct World {
     seed: u64,
     nodes: Vec<Node>,
-    /// What is under way from one node to another; none while they are not linked.
-    links: BTreeMap<(u16, u16), Option<VecDeque<Spoken>>>,
-    /// Who has told whom of all its subscribers since they were linked.
-    told: BTreeSet<(u16, u16)>,
+    /// The messages in flight from one node to another, or `None` while the link is down.
+    links: BTreeMap<(u16, u16), Option<VecDeque<NodeMessage>>>,
+    /// The `(sender, receiver)` pairs whose full sync has completed on the current link.
+    synced: BTreeSet<(u16, u16)>,
     next: u64,
-    /// Who has to receive each message, and has not yet.
+    /// For each message, the clients that must still receive it.
     expected: BTreeMap<u64, BTreeSet<u64>>,
     received: BTreeSet<(u64, u64)>,
     last: BTreeMap<(u64, u16), u64>,
@@ -43,16 +46,16 @@ struct World {
 impl World {
     fn new(seed: u64) -> World {
         let node = |id| {
-            let own = ArbiterId { node: NodeId(id), arbiter: 0 };
-            let announcements = Announcements::default();
-            let exchange = Exchange::new(own, 7);
+            let own = WorkerId { node: NodeId(id), worker: 0 };
+            let announcements = UpdateAcks::default();
+            let exchange = SubscriptionTable::new(own, 7);
             Node { exchange, announcements, waiting: Vec::new(), confirmed: BTreeSet::new() }
         };
         let mut world = World {
             seed,
             nodes: (0..NODES).map(node).collect(),
             links: BTreeMap::new(),
-            told: BTreeSet::new(),
+            synced: BTreeSet::new(),
             next: 0,
             expected: BTreeMap::new(),
             received: BTreeSet::new(),
@@ -63,7 +66,7 @@ impl World {
         world
     }
 
-    fn dice(&mut self, sides: u64) -> u64 {
+    fn random(&mut self, sides: u64) -> u64 {
         self.seed = self.seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
         (self.seed >> 33) % sides
     }
@@ -72,13 +75,13 @@ impl World {
         for (from, to) in [(one, other), (other, one)] {
             let node = &mut self.nodes[usize::from(from)];
             node.exchange.cut(NodeId(to), false);
-            node.announcements.join(Hearer::Node(NodeId(to)));
-            let parts = node.exchange.all_here();
+            node.announcements.join(UpdateRecipient::Node(NodeId(to)));
+            let parts = node.exchange.full_sync();
             let last = parts.len() - 1;
             let told = parts.into_iter().enumerate().map(|(part, audiences)| {
                 let (begins, ends) = (part == 0, part == last);
                 let number = if ends { node.announcements.last() } else { 0 };
-                let announcement = Announcement {
+                let announcement = SubscriptionUpdate {
                     arbiter: 0,
                     number,
                     begins,
@@ -87,7 +90,7 @@ impl World {
                     audiences,
                     settings: None,
                 };
-                Spoken::Announced(announcement)
+                NodeMessage::Announced(announcement)
             });
             self.links.insert((from, to), Some(told.collect()));
         }
@@ -95,21 +98,21 @@ impl World {
 
     fn cut(&mut self, one: u16, other: u16) {
         for (from, to) in [(one, other), (other, one)] {
-            self.told.remove(&(from, to));
-            for spoken in self.links.insert((from, to), None).flatten().into_iter().flatten() {
-                if let Spoken::Published(bytes) = spoken {
-                    self.excuse(&bytes, to);
+            self.synced.remove(&(from, to));
+            for message in self.links.insert((from, to), None).flatten().into_iter().flatten() {
+                if let NodeMessage::Published(bytes) = message {
+                    self.mark_lost(&bytes, to);
                 }
             }
             let node = &mut self.nodes[usize::from(from)];
-            node.announcements.leave(Hearer::Node(NodeId(to)));
+            node.announcements.leave(UpdateRecipient::Node(NodeId(to)));
             node.exchange.cut(NodeId(to), true);
         }
     }
 
-    /// Messages that a link has taken along need not arrive.
-    fn excuse(&mut self, mut bytes: &[u8], at: u16) {
-        while let Some(message) = Posted::take(&mut bytes) {
+    /// Stops expecting the delivery of messages that were lost with a link.
+    fn mark_lost(&mut self, mut bytes: &[u8], at: u16) {
+        while let Some(message) = PublishedMessage::take(&mut bytes) {
             let number = number(message.payload);
             if let Some(expected) = self.expected.get_mut(&number) {
                 expected.retain(|client| home(*client) != at);
@@ -117,16 +120,16 @@ impl World {
         }
     }
 
-    fn say(&mut self, from: u16, to: u16, spoken: Spoken) {
+    fn send(&mut self, from: u16, to: u16, message: NodeMessage) {
         if let Some(Some(link)) = self.links.get_mut(&(from, to)) {
-            link.push_back(spoken);
+            link.push_back(message);
         }
     }
 
     fn subscribe(&mut self, at: u16) {
         self.next += 1;
         let client = self.next * u64::from(NODES) + u64::from(at);
-        let channel = CHANNELS[self.dice(2) as usize];
+        let channel = CHANNELS[self.random(2) as usize];
         let node = &mut self.nodes[usize::from(at)];
         node.exchange.subscribe(TopicKind::Channel, channel, client, ());
         self.announce(at);
@@ -154,24 +157,24 @@ impl World {
         let number = node.announcements.next_number();
         let (begins, ends, asks, settings) = (false, false, false, None);
         let announcement =
-            Announcement { arbiter: 0, number, begins, ends, asks, audiences, settings };
+            SubscriptionUpdate { arbiter: 0, number, begins, ends, asks, audiences, settings };
         for to in (0..NODES).filter(|to| *to != at) {
-            self.say(at, to, Spoken::Announced(announcement.clone()));
+            self.send(at, to, NodeMessage::Announced(announcement.clone()));
         }
     }
 
     fn confirm(&mut self, at: u16) {
         let node = &mut self.nodes[usize::from(at)];
         let announcements = &node.announcements;
-        let heard = |(_, _, number): &mut (u64, &[u8], u64)| announcements.is_heard(*number);
+        let heard = |(_, _, number): &mut (u64, &[u8], u64)| announcements.is_acknowledged(*number);
         let heard: Vec<_> = node.waiting.extract_if(.., heard).collect();
         node.confirmed.extend(heard.into_iter().map(|(client, channel, _)| (client, channel)));
     }
 
     fn publish(&mut self, at: u16) {
         self.next += 1;
-        let (number, channel) = (self.next, CHANNELS[self.dice(2) as usize]);
-        let linked = |to: u16| to == at || self.told.contains(&(to, at));
+        let (number, channel) = (self.next, CHANNELS[self.random(2) as usize]);
+        let linked = |to: u16| to == at || self.synced.contains(&(to, at));
         let reachable = (0..NODES).filter(|to| linked(*to));
         let confirmed = reachable.flat_map(|to| &self.nodes[usize::from(to)].confirmed);
         let expected = confirmed.filter(|(_, of)| *of == channel).map(|(client, _)| *client);
@@ -181,12 +184,12 @@ impl World {
         let exchange = &self.nodes[usize::from(at)].exchange;
         let reached = exchange.publish(TopicKind::Channel, channel, |_, to| here.extend(to.keys()));
         here.into_iter().for_each(|client| self.receive(client, &payload));
-        for (to, arbiters) in reached.nodes {
-            assert_eq!(arbiters, arbiter_bit(0));
-            let mut post = Post::default();
+        for (to, workers) in reached.nodes {
+            assert_eq!(workers, worker_bit(0));
+            let mut post = PublishBatch::default();
             let (kind, payload) = (TopicKind::Channel, &payload[..]);
-            post.push(Posted { arbiters, kind, channel, payload });
-            self.say(at, to.0, Spoken::Published(post.bytes));
+            post.push(PublishedMessage { workers, kind, channel, payload });
+            self.send(at, to.0, NodeMessage::Published(post.bytes));
         }
     }
 
@@ -201,26 +204,26 @@ impl World {
         }
     }
 
-    /// Delivers what a link brings next.
-    fn hear(&mut self, from: u16, to: u16) -> bool {
+    /// Delivers the next message on a link. Returns false if there is none.
+    fn deliver_next(&mut self, from: u16, to: u16) -> bool {
         let Some(Some(link)) = self.links.get_mut(&(from, to)) else { return false };
         let Some(spoken) = link.pop_front() else { return false };
         let node = &mut self.nodes[usize::from(to)];
         match spoken {
-            Spoken::Announced(announcement) => {
-                node.exchange.learn(NodeId(from), &announcement);
+            NodeMessage::Announced(announcement) => {
+                node.exchange.apply_update(NodeId(from), &announcement);
                 if announcement.ends {
-                    self.told.insert((from, to));
+                    self.synced.insert((from, to));
                 }
-                self.say(to, from, Spoken::Known(announcement.number));
+                self.send(to, from, NodeMessage::Known(announcement.number));
             }
-            Spoken::Known(number) => {
-                node.announcements.hear(Hearer::Node(NodeId(from)), number);
+            NodeMessage::Known(number) => {
+                node.announcements.acknowledge(UpdateRecipient::Node(NodeId(from)), number);
                 self.confirm(to);
             }
-            Spoken::Published(bytes) => {
+            NodeMessage::Published(bytes) => {
                 let mut rest = &bytes[..];
-                while let Some(message) = Posted::take(&mut rest) {
+                while let Some(message) = PublishedMessage::take(&mut rest) {
                     let mut here = Vec::new();
                     let exchange = &self.nodes[usize::from(to)].exchange;
                     exchange.deliver(message.kind, message.channel, |_, to| here.extend(to.keys()));
@@ -232,21 +235,21 @@ impl World {
     }
 
     fn step(&mut self) {
-        let one = self.dice(u64::from(NODES)) as u16;
-        let other = (one + 1 + self.dice(u64::from(NODES) - 1) as u16) % NODES;
-        match self.dice(40) {
+        let one = self.random(u64::from(NODES)) as u16;
+        let other = (one + 1 + self.random(u64::from(NODES) - 1) as u16) % NODES;
+        match self.random(40) {
             0 if matches!(self.links.get(&(one, other)), Some(Some(_))) => self.cut(one, other),
             1..4 if matches!(self.links.get(&(one, other)), Some(None)) => self.link(one, other),
             4..8 => self.subscribe(one),
             8..10 => self.unsubscribe(one),
             10..16 => self.publish(one),
-            _ => drop(self.hear(one, other)),
+            _ => drop(self.deliver_next(one, other)),
         }
         (0..NODES).for_each(|at| self.confirm(at));
     }
 
-    /// Lets all arrive that is under way, over links that are whole again.
-    fn rest(&mut self) {
+    /// Restores all links and delivers all messages in flight.
+    fn quiesce(&mut self) {
         for one in 0..NODES {
             for other in one + 1..NODES {
                 if matches!(self.links.get(&(one, other)), Some(None)) {
@@ -255,7 +258,7 @@ impl World {
             }
         }
         let pairs: Vec<(u16, u16)> = self.links.keys().copied().collect();
-        while pairs.iter().any(|(from, to)| self.hear(*from, *to)) {}
+        while pairs.iter().any(|(from, to)| self.deliver_next(*from, *to)) {}
     }
 
     fn check(&self) {
@@ -288,19 +291,19 @@ fn run(seeds: std::ops::Range<u64>) {
     for seed in seeds {
         let mut world = World::new(seed);
         (0..600).for_each(|_| world.step());
-        world.rest();
+        world.quiesce();
         world.check();
     }
 }
 
 #[test]
-fn what_is_published_after_a_confirmation_is_delivered_once_and_in_order() {
+fn messages_after_confirmation_are_delivered_once_in_order() {
     run(0..200);
 }
 
 #[test]
 #[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
-fn a_broken_rule_is_noticed() {
+fn every_broken_rule_is_detected() {
     for rule in MessageRule::ALL {
         let run = || broken(rule, || run(0..200));
         assert!(std::panic::catch_unwind(run).is_err(), "{rule:?} was not missed");

@@ -1,66 +1,62 @@
-//! Reads requests out of what a client sent.
+//! An incremental parser for client requests.
 //!
-//! A request is an array of bulk strings (`*2\r\n$3\r\nGET\r\n$1\r\na\r\n`) or, for people with
-//! telnet, a line of words. It is read in place: the words are slices of the connection's buffer.
-//! A request that has not arrived as a whole is taken up again where its bytes ended, so neither a
-//! deep pipeline nor a huge MSET in small pieces is looked at twice.
+//! A request is either an array of bulk strings (`*2\r\n$3\r\nGET\r\n$1\r\na\r\n`) or an *inline*
+//! request: a line of space-separated arguments, as typed in telnet. Arrays are parsed in place, so
+//! their arguments are slices of the connection's buffer. Parsing of an incomplete request resumes
+//! where it stopped, so neither a deep pipeline nor a huge `MSET` that arrives in small reads is
+//! scanned twice.
 
 use quorate_commands::argv::{Argv, ArgvBuf, Span};
 use quorate_store::number::parse_int;
 use std::fmt;
 
-/// What a client may send.
+/// The size limits for client requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The longest word.
-    pub word_bytes: usize,
-    /// The most words a request.
+    /// The maximum length of one argument in bytes.
+    pub arg_bytes: usize,
+    /// The maximum number of arguments per request.
     pub argv: usize,
-    /// The longest line: a request typed as words, or a length.
+    /// The maximum length in bytes of an inline request or a length line.
     pub line_bytes: usize,
-    /// The longest request. Positions in a request and in a batch are 32 bits wide, so it must be
-    /// well below 4 GiB.
+    /// The maximum size of a request in bytes. It must be well below 4 GiB, because offsets within
+    /// requests and batches are 32 bits wide.
     pub request_bytes: usize,
 }
 
 impl Default for Limits {
-    /// Redis's own: `proto-max-bulk-len`, a million words, `PROTO_INLINE_MAX_SIZE`, and
-    /// `client-query-buffer-limit`.
+    /// Returns the Redis defaults: `proto-max-bulk-len`, about a million arguments,
+    /// `PROTO_INLINE_MAX_SIZE` and `client-query-buffer-limit`.
     fn default() -> Limits {
-        Limits {
-            word_bytes: 512 << 20,
-            argv: 1 << 20,
-            line_bytes: 64 << 10,
-            request_bytes: 1 << 30,
-        }
+        Limits { arg_bytes: 512 << 20, argv: 1 << 20, line_bytes: 64 << 10, request_bytes: 1 << 30 }
     }
 }
 
-/// Why a client's bytes are no requests. It is answered, and the connection closed: where the next
-/// request would begin cannot be known.
+/// A malformed request. The server replies with the error and closes the connection, because it
+/// cannot find the start of the next request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProtocolError {
-    /// The number behind `*` is none, or too great.
+    /// The array length after `*` is invalid or too large.
     MultibulkLength,
-    /// The number behind `$` is none, or too great.
+    /// The string length after `$` is invalid or too large.
     BulkLength,
-    /// A word that begins with something other than `$`.
+    /// An argument starts with this byte instead of `$`.
     Dollar(u8),
-    /// The line behind `*` does not end.
+    /// The `*` line is not terminated within the line limit.
     MultibulkLine,
-    /// The line behind `$` does not end.
+    /// The `$` line is not terminated within the line limit.
     BulkLine,
-    /// A line of words does not end.
+    /// An inline request exceeds the line limit.
     InlineLine,
-    /// A line of words with a quotation that does not end.
+    /// An inline request has unbalanced quotes.
     Quotes,
-    /// The request as a whole is too long.
+    /// The request exceeds the total size limit.
     RequestLength,
 }
 
 impl ProtocolError {
-    /// The error reply's text, after `ERR ` in Redis's words. A byte that is no text is in it as it
-    /// came, hence bytes.
+    /// Returns the text of the error reply, worded as in Redis and starting with `ERR`. The result
+    /// is a byte string because it may echo a client byte that is not valid UTF-8.
     pub fn reply_text(self) -> Vec<u8> {
         let text = match self {
             ProtocolError::MultibulkLength => "invalid multibulk length",
@@ -72,7 +68,7 @@ impl ProtocolError {
             ProtocolError::RequestLength => "too big request",
             ProtocolError::Dollar(got) => {
                 let mut text = b"ERR Protocol error: expected '$', got '".to_vec();
-                // Redis formats it as C does: a NUL ends the text.
+                // Redis formats this message as a C string, so a NUL byte truncates it.
                 if got != 0 {
                     text.extend([got, b'\'']);
                 }
@@ -91,63 +87,72 @@ impl fmt::Display for ProtocolError {
 
 impl std::error::Error for ProtocolError {}
 
-/// The requests of one connection.
+/// The incremental request parser for one connection.
 ///
-/// The caller owns the buffer: it appends what the socket brought, takes requests until there is
-/// none, drops [`Requests::done`] bytes from the front and says so with [`Requests::dropped`].
+/// The caller owns the read buffer and repeats these steps:
+///
+/// 1. Append the bytes received from the socket.
+/// 2. Call [`RequestParser::next`] until it returns `None`.
+/// 3. Remove [`RequestParser::consumed`] bytes from the front of the buffer, and report this with
+///    [`RequestParser::discard`].
 #[derive(Debug, Default)]
-pub struct Requests {
-    /// Where the request begins that is being read.
+pub struct RequestParser {
+    /// The buffer offset at which the current request starts.
     start: usize,
-    /// Up to where the buffer is understood. Lies within the request that is being read.
+    /// The buffer offset up to which the current request has been parsed.
     at: usize,
-    /// Up to where the line at `at` has been searched for its end.
+    /// The buffer offset up to which the line starting at `at` has been searched for its
+    /// terminator.
     searched: usize,
-    /// Argv that the request still lacks; 0 between requests.
+    /// The number of arguments still to be parsed. It is 0 between requests.
     missing: usize,
-    /// The length of the word that is being read, once it is known.
-    word: Option<usize>,
-    /// The words read so far.
+    /// The length of the current argument, if its length line has been parsed but its data is
+    /// incomplete.
+    arg_len: Option<usize>,
+    /// The byte ranges of the arguments parsed so far, relative to `start`.
     spans: Vec<Span>,
-    /// The words of a line, free of quotes.
+    /// The unquoted arguments of an inline request.
     line: ArgvBuf,
 }
 
-/// Spans kept for the next request; those of a huge one are given back.
-const SPANS_KEPT: usize = 1024;
+/// The maximum capacity of `spans` that is retained between requests. Any excess from a huge
+/// request is released.
+const SPANS_RETAINED: usize = 1024;
 
-impl Requests {
-    /// The requests of a connection that has just been made.
-    pub fn new() -> Requests {
-        Requests::default()
+impl RequestParser {
+    /// Creates a parser for a new connection.
+    pub fn new() -> RequestParser {
+        RequestParser::default()
     }
 
-    /// How many bytes from the buffer's front belong to requests that have been returned.
+    /// Returns the number of bytes at the front of the buffer that belong to requests already
+    /// returned.
     #[inline]
-    pub fn done(&self) -> usize {
+    pub fn consumed(&self) -> usize {
         self.start
     }
 
-    /// The first `count` bytes of the buffer were dropped: at most [`Requests::done`].
-    pub fn dropped(&mut self, count: usize) {
+    /// Adjusts the parser's offsets after the caller has removed `count` bytes from the front of
+    /// the buffer. `count` must be at most [`RequestParser::consumed`].
+    pub fn discard(&mut self, count: usize) {
         assert!(count <= self.start, "a request that is being read keeps its bytes");
         self.start -= count;
         self.at -= count;
         self.searched = self.searched.saturating_sub(count);
     }
 
-    /// How long the buffer must be at least before more can be read: its length and a byte, or
-    /// the end of a long word whose beginning is there. To be asked when there was no request.
+    /// Returns the minimum buffer length at which parsing can continue: the end of a partially
+    /// received argument, or else `buffered + 1`. Call this after `next` has returned `None`.
     #[inline]
-    pub fn needs(&self, buffered: usize) -> usize {
-        let word_end = self.word.map_or(0, |length| self.at + length + 2);
+    pub fn required_len(&self, buffered: usize) -> usize {
+        let word_end = self.arg_len.map_or(0, |length| self.at + length + 2);
         word_end.max(buffered + 1)
     }
 
-    /// The next request in `buf`, which holds what it held at the last call and what came since;
-    /// nothing if it has not arrived as a whole.
+    /// Parses the next request in `buf`, or returns `None` if it is incomplete. `buf` must contain
+    /// the same bytes as in the previous call, followed by any newly received bytes.
     ///
-    /// After an error the connection is to be closed.
+    /// After an error, the caller must close the connection.
     #[inline]
     pub fn next<'a>(
         &'a mut self,
@@ -173,7 +178,7 @@ impl Requests {
                     continue;
                 }
             }
-            if !self.read_words(buf, limits)? {
+            if !self.read_args(buf, limits)? {
                 return Ok(None);
             }
             let start = std::mem::replace(&mut self.start, self.at);
@@ -181,11 +186,12 @@ impl Requests {
         }
     }
 
-    /// Reads `*N\r\n`; false if its line has not arrived. N below 1 asks for nothing.
+    /// Parses the array header `*N\r\n`. Returns `false` if the line is incomplete. A request with
+    /// N below 1 is ignored.
     #[inline]
     fn begin(&mut self, buf: &[u8], limits: &Limits) -> Result<bool, ProtocolError> {
         let count = match buf.get(self.at..) {
-            // Most requests have few words: a digit, known at a glance.
+            // Fast path: most requests have a single-digit argument count.
             Some(&[b'*', digit @ b'0'..=b'9', b'\r', _, ..]) => {
                 self.at += 4;
                 i64::from(digit - b'0')
@@ -200,8 +206,8 @@ impl Requests {
         }
         self.missing = count.max(0) as usize;
         self.spans.clear();
-        if self.spans.capacity() > SPANS_KEPT {
-            self.spans.shrink_to(SPANS_KEPT);
+        if self.spans.capacity() > SPANS_RETAINED {
+            self.spans.shrink_to(SPANS_RETAINED);
         }
         if self.missing == 0 {
             self.start = self.at;
@@ -209,49 +215,51 @@ impl Requests {
         Ok(true)
     }
 
-    /// Reads the words that the request lacks; false if they have not all arrived.
+    /// Parses the remaining arguments of the current request. Returns `false` if they are
+    /// incomplete.
     #[inline]
-    fn read_words(&mut self, buf: &[u8], limits: &Limits) -> Result<bool, ProtocolError> {
+    fn read_args(&mut self, buf: &[u8], limits: &Limits) -> Result<bool, ProtocolError> {
         let start = self.start;
         while self.missing > 0 {
-            let (at, length) = match (self.word, buf.get(self.at..)) {
+            let (at, length) = match (self.arg_len, buf.get(self.at..)) {
                 (Some(length), _) => (self.at, length),
-                // Most words are short: a digit or two, known at a glance.
+                // Fast path: most argument lengths have one or two digits.
                 (None, Some(&[b'$', a @ b'0'..=b'9', b'\r', _, ..])) => {
                     (self.at + 4, usize::from(a - b'0'))
                 }
                 (None, Some(&[b'$', a @ b'1'..=b'9', b @ b'0'..=b'9', b'\r', _, ..])) => {
                     (self.at + 5, usize::from(a - b'0') * 10 + usize::from(b - b'0'))
                 }
-                _ => match self.read_word_length(buf, limits)? {
+                _ => match self.read_arg_length(buf, limits)? {
                     Some(length) => (self.at, length),
                     None => return Ok(false),
                 },
             };
-            if length > limits.word_bytes {
+            if length > limits.arg_bytes {
                 return Err(ProtocolError::BulkLength);
             }
             let end = at + length;
             if end - start + 2 > limits.request_bytes {
                 return Err(ProtocolError::RequestLength);
             }
-            // What ends a word is not looked at, only passed over, as in Redis.
+            // As in Redis, the two terminator bytes after an argument are skipped without being
+            // checked.
             if end + 2 > buf.len() {
                 self.at = at;
-                self.word = Some(length);
+                self.arg_len = Some(length);
                 return Ok(false);
             }
             self.spans.push(Span { start: (at - start) as u32, end: (end - start) as u32 });
             self.at = end + 2;
-            self.word = None;
+            self.arg_len = None;
             self.missing -= 1;
         }
         Ok(true)
     }
 
-    /// Reads `$N\r\n`; nothing if its line has not arrived.
+    /// Parses the bulk string header `$N\r\n`. Returns `None` if the line is incomplete.
     #[cold]
-    fn read_word_length(
+    fn read_arg_length(
         &mut self,
         buf: &[u8],
         limits: &Limits,
@@ -267,42 +275,44 @@ impl Requests {
         usize::try_from(length).map(Some).map_err(|_| ProtocolError::BulkLength)
     }
 
-    /// Reads a line that is a type byte and a number: nothing if it has not arrived, nothing
-    /// inside if it is no number.
+    /// Parses a line that consists of a type byte and an integer. Returns `None` if the line is
+    /// incomplete, and `Some(None)` if the integer is invalid. Fails with `too_long` if an
+    /// incomplete line exceeds the line limit.
     #[inline]
     fn read_number(
         &mut self,
         buf: &[u8],
         limits: &Limits,
-        endless: ProtocolError,
+        too_long: ProtocolError,
     ) -> Result<Option<Option<i64>>, ProtocolError> {
         let from = self.searched.max(self.at);
         let rest = &buf[from.min(buf.len())..];
         let Some(found) = memchr::memchr(b'\r', rest) else {
             self.searched = buf.len();
-            return if buf.len() - self.at > limits.line_bytes { Err(endless) } else { Ok(None) };
+            return if buf.len() - self.at > limits.line_bytes { Err(too_long) } else { Ok(None) };
         };
         let end = from + found;
         if end + 2 > buf.len() {
             self.searched = end;
-            // However it came, as below.
-            return if end - self.at > limits.line_bytes { Err(endless) } else { Ok(None) };
+            // Enforce the limit here too, in case a read ends between CR and LF.
+            return if end - self.at > limits.line_bytes { Err(too_long) } else { Ok(None) };
         }
-        // An empty line has no type byte; what is wrong with it is for the caller to say.
+        // An empty line has no type byte. The caller chooses which error to report.
         let number = buf.get(self.at + 1..end).and_then(parse_int);
         self.at = end + 2;
         Ok(Some(number))
     }
 
-    /// Reads a line of words; false if it has not arrived.
+    /// Parses an inline request. Returns `false` if the line is incomplete.
     fn read_line(&mut self, buf: &[u8], limits: &Limits) -> Result<bool, ProtocolError> {
         let from = self.searched.max(self.at);
         let Some(found) = memchr::memchr(b'\n', &buf[from..]) else {
             self.searched = buf.len();
-            let endless = buf.len() - self.at > limits.line_bytes;
-            return if endless { Err(ProtocolError::InlineLine) } else { Ok(false) };
+            let too_long = buf.len() - self.at > limits.line_bytes;
+            return if too_long { Err(ProtocolError::InlineLine) } else { Ok(false) };
         };
-        // However it came: what is served must not depend on how the stream was cut into reads.
+        // Enforce the limit on complete lines too, so that the result does not depend on how the
+        // stream was split into reads.
         if from + found - self.at > limits.line_bytes {
             return Err(ProtocolError::InlineLine);
         }
@@ -316,9 +326,11 @@ impl Requests {
     }
 }
 
-/// Splits a line into words as Redis's `sdssplitargs` does: `"…"` with `\n`, `\xff` and the like,
-/// `'…'` with only `\'`. A closing quote must be followed by a space. Nothing if a quotation does
-/// not end.
+/// Splits a line into arguments as Redis's `sdssplitargs` does. Double quotes support escapes such
+/// as `\n` and `\xff`, and single quotes support only `\'`.
+///
+/// Returns `None` if a quote is unterminated, or if a closing quote is not followed by whitespace
+/// or the end of the line.
 pub fn split_line(line: &[u8], argv: &mut ArgvBuf) -> Option<()> {
     let is_space = |byte: u8| matches!(byte, b' ' | b'\t' | b'\n' | b'\r' | 0x0b | 0x0c);
     let mut rest = line;
@@ -340,7 +352,7 @@ pub fn split_line(line: &[u8], argv: &mut ArgvBuf) -> Option<()> {
                     continue;
                 }
             }
-            // Behind a closing quote: a space, or the end.
+            // A closing quote must be followed by whitespace or the end of the line.
             match *rest {
                 [] => break,
                 [byte, ..] if is_space(byte) => break,
@@ -351,7 +363,7 @@ pub fn split_line(line: &[u8], argv: &mut ArgvBuf) -> Option<()> {
     }
 }
 
-/// Reads up to the closing quote; what follows it.
+/// Unescapes a double-quoted string into `arg_len`. Returns the input after the closing quote.
 fn double_quoted<'a>(mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     let hex = |digit: u8| (digit as char).to_digit(16).map(|digit| digit as u8);
     loop {
@@ -383,7 +395,7 @@ fn double_quoted<'a>(mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]>
     }
 }
 
-/// Reads up to the closing quote; what follows it.
+/// Unescapes a single-quoted string into `arg_len`. Returns the input after the closing quote.
 fn single_quoted<'a>(mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
         rest = match *rest {
@@ -409,9 +421,10 @@ mod tests {
 
     type Request = Vec<Vec<u8>>;
 
-    /// Reads as a session does: a chunk a read, dropping what is done now and then.
+    /// Feeds the parser as a session does: one chunk per read, periodically discarding the consumed
+    /// bytes.
     fn read(chunks: &[&[u8]], limits: &Limits) -> (Vec<Request>, Option<ProtocolError>) {
-        let (mut requests, mut buf, mut got) = (Requests::new(), Vec::new(), Vec::new());
+        let (mut requests, mut buf, mut got) = (RequestParser::new(), Vec::new(), Vec::new());
         for (turn, chunk) in chunks.iter().enumerate() {
             buf.extend_from_slice(chunk);
             loop {
@@ -421,10 +434,10 @@ mod tests {
                     Err(error) => return (got, Some(error)),
                 }
             }
-            assert!(requests.needs(buf.len()) > buf.len());
+            assert!(requests.required_len(buf.len()) > buf.len());
             if turn % 2 == 0 {
-                buf.drain(..requests.done());
-                requests.dropped(requests.done());
+                buf.drain(..requests.consumed());
+                requests.discard(requests.consumed());
             }
         }
         (got, None)
@@ -443,7 +456,7 @@ mod tests {
         set  'a b'\t\"\\x41\\n\"\r\n*1\r\n$0\r\n\r\n*3\r\n$3\r\nSET\r\n$2\r\n\r\n\r\n$13\r\n*1\r\n$4\r\nPING\n\r\necho x\n";
 
     #[test]
-    fn a_pipeline_is_read_however_it_is_cut_in_two_or_three() {
+    fn pipeline_parses_at_every_split_point() {
         let expected = requests(&[
             &["GET", "a"],
             &["PING"],
@@ -464,7 +477,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn chunks_read_as_the_whole(
+        fn chunked_requests_round_trip(
             requests in prop::collection::vec(
                 prop::collection::vec(prop::collection::vec(any::<u8>(), 0..150), 1..6), 1..8),
             cuts in prop::collection::vec(any::<prop::sample::Index>(), 0..20),
@@ -479,7 +492,7 @@ mod tests {
         }
 
         #[test]
-        fn nonsense_is_the_same_nonsense_in_chunks(
+        fn chunking_does_not_change_result_for_invalid_input(
             bytes in prop::collection::vec(
                 prop::sample::select(b"*$0123-\r\n\r\n\r\n\"'\\ ax\0".to_vec()), 0..80),
             cuts in prop::collection::vec(any::<prop::sample::Index>(), 0..20),
@@ -502,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_requests_are_named_in_redis_words() {
+    fn malformed_requests_get_redis_error_messages() {
         let cases: [(&[u8], &str); 20] = [
             (b"*x\r\n", "invalid multibulk length"),
             (b"*\r\n", "invalid multibulk length"),
@@ -535,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_without_end_are_given_up() {
+    fn unterminated_lines_fail_at_line_limit() {
         for (begin, text) in [
             ("*1", "too big mbulk count string"),
             ("*1\r\n$1", "too big bulk count string"),
@@ -554,7 +567,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_as_a_whole_is_bounded() {
+    fn total_request_size_is_limited() {
         let limits = Limits { request_bytes: 40, ..Limits::default() };
         let fits = b"*2\r\n$10\r\n0123456789\r\n$10\r\n0123456789\r\n";
         assert_eq!(read(&[fits], &Limits { request_bytes: fits.len(), ..limits }).1, None);
@@ -563,25 +576,25 @@ mod tests {
     }
 
     #[test]
-    fn a_long_word_says_how_much_room_it_needs() {
-        let mut requests = Requests::new();
+    fn partial_argument_reports_required_buffer_length() {
+        let mut requests = RequestParser::new();
         let limits = Limits::default();
         let mut buf = b"*2\r\n$3\r\nGET\r\n$1000\r\nab".to_vec();
         assert!(requests.next(&buf, &limits).unwrap().is_none());
-        assert_eq!(requests.done(), 0);
-        assert_eq!(requests.needs(buf.len()), buf.len() - 2 + 1002);
-        buf.resize(requests.needs(buf.len()), b'x');
+        assert_eq!(requests.consumed(), 0);
+        assert_eq!(requests.required_len(buf.len()), buf.len() - 2 + 1002);
+        buf.resize(requests.required_len(buf.len()), b'x');
         assert_eq!(requests.next(&buf, &limits).unwrap().unwrap().get(1).len(), 1000);
-        assert_eq!(requests.done(), buf.len());
+        assert_eq!(requests.consumed(), buf.len());
     }
 
     #[test]
     fn an_unfinished_request_is_not_read_again() {
-        // Ten thousand words in pieces of one byte would be a thousand million bytes to look at.
+        // Reparsing 10,000 arguments after every byte would scan billions of bytes.
         let argv = vec!["0123456789"; 10_000];
         let mut bytes = Vec::new();
         encode_request(&argv, &mut bytes);
-        let (mut requests, limits) = (Requests::new(), Limits::default());
+        let (mut requests, limits) = (RequestParser::new(), Limits::default());
         let mut moves = 0;
         for end in 0..bytes.len() {
             let before = requests.at;
@@ -594,13 +607,13 @@ mod tests {
     }
 
     #[test]
-    fn what_a_huge_request_took_is_given_back() {
+    fn span_capacity_is_released_after_huge_request() {
         let mut bytes = Vec::new();
         encode_request(&vec!["x"; 100_000], &mut bytes);
         encode_request(&["ping"], &mut bytes);
-        let (mut requests, limits) = (Requests::new(), Limits::default());
+        let (mut requests, limits) = (RequestParser::new(), Limits::default());
         assert_eq!(requests.next(&bytes, &limits).unwrap().unwrap().len(), 100_000);
         assert_eq!(requests.next(&bytes, &limits).unwrap().unwrap().name(), b"ping");
-        assert!(requests.spans.capacity() < 2 * SPANS_KEPT);
+        assert!(requests.spans.capacity() < 2 * SPANS_RETAINED);
     }
 }

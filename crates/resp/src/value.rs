@@ -1,28 +1,28 @@
-//! Reads replies out of what a server sent.
+//! Parsers for server replies.
 //!
-//! [`ReplyReader`] only finds where a reply ends, which is all that a load generator needs;
-//! [`Value::parse`] then takes a whole reply apart. Both know RESP2 and RESP3.
+//! [`ReplyReader`] only finds the end of each reply, which is enough for a load generator.
+//! [`Value::parse`] decodes a complete reply. Both support RESP2 and RESP3.
 
 use quorate_commands::reply::Reply;
 use quorate_store::number::parse_int;
 use std::fmt;
 
-/// How deep a reply may be nested.
+/// The maximum nesting depth of a reply.
 const DEPTH_MAX: usize = 64;
 
-/// The longest string and the most elements of a reply that is believed.
+/// The maximum accepted string length or element count in a reply.
 const LENGTH_MAX: i64 = 1 << 32;
 
-/// Bytes of a server that are no reply.
+/// A malformed reply from a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplyError {
-    /// No reply begins with this byte.
+    /// An unknown type byte.
     Type(u8),
-    /// A length or a number that is none.
+    /// An invalid length or number.
     Number,
-    /// Nested too deep.
+    /// The reply exceeds the maximum nesting depth.
     Depth,
-    /// It ends before it should.
+    /// The reply is truncated.
     Short,
 }
 
@@ -39,21 +39,22 @@ impl fmt::Display for ReplyError {
 
 impl std::error::Error for ReplyError {}
 
-/// The first line of a reply or of an element.
+/// The parsed first line of a reply or of a nested element.
 enum Head<'a> {
-    /// All of it: type byte and text.
+    /// A complete single-line value: its type byte and text.
     Line(u8, &'a [u8]),
-    /// A string of so many bytes follows (`$`, `=`, `!`).
+    /// A string header (`$`, `=` or `!`): its type byte and length in bytes.
     Str(u8, usize),
-    /// So many elements follow (`*`, `~`, `>`), or pairs of them (`%`).
+    /// An aggregate header: its type byte and number of elements (`*`, `~`, `>`) or pairs (`%`).
     Elements(u8, usize),
-    /// So many pairs follow, and then the reply that they are about.
+    /// An attribute header with its number of pairs. The annotated reply follows the pairs.
     Attribute(usize),
     /// RESP2's nil.
     Nil,
 }
 
-/// The head at `at`, and where what follows it begins; nothing if its line has not arrived.
+/// Parses the header line at offset `at`. Returns it with the offset after the line, or `None` if
+/// the line is incomplete.
 fn read_head(buf: &[u8], at: usize) -> Result<Option<(Head<'_>, usize)>, ReplyError> {
     let Some(rest) = buf.get(at..) else { return Ok(None) };
     let Some(end) = memchr::memchr(b'\n', rest) else { return Ok(None) };
@@ -79,41 +80,46 @@ fn read_head(buf: &[u8], at: usize) -> Result<Option<(Head<'_>, usize)>, ReplyEr
     Ok(Some((head, at + end + 1)))
 }
 
-/// Finds where replies end in a stream, without taking them apart. What has been looked at of an
-/// unfinished reply is not looked at again.
+/// An incremental scanner that finds reply boundaries without decoding the replies. It resumes an
+/// incomplete reply where it stopped.
 #[derive(Clone, Debug)]
 pub struct ReplyReader {
-    /// Up to where the reply is known. May lie beyond the buffer, behind a long string.
+    /// The offset up to which the reply has been scanned. It may be past the end of the buffer
+    /// while a long string is arriving.
     at: usize,
-    /// How many replies it still takes to make the whole one: nesting only adds to them.
-    lacking: usize,
+    /// The number of values still needed to complete the reply. A nested aggregate adds its
+    /// elements to this count, so no stack is needed.
+    remaining: usize,
 }
 
 impl Default for ReplyReader {
     fn default() -> ReplyReader {
-        ReplyReader { at: 0, lacking: 1 }
+        ReplyReader { at: 0, remaining: 1 }
     }
 }
 
 impl ReplyReader {
-    /// A reader at the beginning of a reply.
+    /// Creates a reader positioned at the start of a reply.
     pub fn new() -> ReplyReader {
         ReplyReader::default()
     }
 
-    /// The length of the reply that `buf` begins with; nothing if it has not arrived as a whole.
-    /// After that `buf` must begin with the same bytes, and after a length with those behind it.
+    /// Returns the length in bytes of the reply at the start of `buf`, or `None` if it is
+    /// incomplete.
+    ///
+    /// After `None`, the next call's `buf` must start with the same bytes. After a length is
+    /// returned, it must start with the bytes that follow that reply.
     pub fn next(&mut self, buf: &[u8]) -> Result<Option<usize>, ReplyError> {
-        while self.lacking > 0 {
+        while self.remaining > 0 {
             let Some((head, after)) = read_head(buf, self.at)? else { return Ok(None) };
             self.at = after;
-            self.lacking -= 1;
+            self.remaining -= 1;
             match head {
                 Head::Line(..) | Head::Nil => {}
                 Head::Str(_, length) => self.at += length + 2,
-                Head::Elements(b'%', pairs) => self.lacking += pairs * 2,
-                Head::Elements(_, count) => self.lacking += count,
-                Head::Attribute(pairs) => self.lacking += pairs * 2 + 1,
+                Head::Elements(b'%', pairs) => self.remaining += pairs * 2,
+                Head::Elements(_, count) => self.remaining += count,
+                Head::Attribute(pairs) => self.remaining += pairs * 2 + 1,
             }
         }
         if self.at > buf.len() {
@@ -125,45 +131,45 @@ impl ReplyReader {
     }
 }
 
-/// The length of the first whole reply in `buf`, if there is one.
+/// Returns the length in bytes of the first reply in `buf`, or `None` if it is incomplete.
 pub(crate) fn skip_reply(buf: &[u8]) -> Result<Option<usize>, ReplyError> {
     ReplyReader::new().next(buf)
 }
 
-/// A reply, taken apart.
+/// A decoded reply.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
-    /// `+`: a line.
+    /// A simple string (`+`).
     Simple(String),
-    /// `-` or `!`: an error, its code first.
+    /// An error (`-` or `!`), starting with its error code.
     Error(String),
-    /// `:`
+    /// An integer (`:`).
     Int(i64),
-    /// `$`
+    /// A bulk string (`$`).
     Bulk(Vec<u8>),
-    /// Nothing, in any of its spellings.
+    /// A null (`_`, `$-1` or `*-1`).
     Nil,
-    /// `*`
+    /// An array (`*`).
     Array(Vec<Value>),
-    /// `%`
+    /// A map (`%`).
     Map(Vec<(Value, Value)>),
-    /// `~`
+    /// A set (`~`).
     Set(Vec<Value>),
-    /// `>`
+    /// An out-of-band push message (`>`).
     Push(Vec<Value>),
-    /// `,`
+    /// A floating-point number (`,`).
     Double(f64),
-    /// `#`
+    /// A boolean (`#`).
     Bool(bool),
-    /// `=`: its format, its text.
+    /// A verbatim string (`=`): its format and its text.
     Verbatim(String, Vec<u8>),
-    /// `(`: its digits.
+    /// A big number (`(`), as decimal digits.
     Big(String),
 }
 
 impl Value {
-    /// The reply that `buf` begins with, and its length; nothing if it has not arrived as a whole.
-    /// Attributes are passed over.
+    /// Decodes the reply at the start of `buf`. Returns it with its length in bytes, or `None` if
+    /// it is incomplete. Attributes are skipped.
     pub fn parse(buf: &[u8]) -> Result<Option<(Value, usize)>, ReplyError> {
         let Some(length) = skip_reply(buf)? else { return Ok(None) };
         let mut at = 0;
@@ -171,12 +177,12 @@ impl Value {
         Ok(Some((value, length)))
     }
 
-    /// Whether it is an error.
+    /// Returns whether the reply is an error.
     pub fn is_error(&self) -> bool {
         matches!(self, Value::Error(_))
     }
 
-    /// Appends it as a server would.
+    /// Appends the RESP3 encoding of the value to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let mut reply = Reply::new(out, true);
         match self {
@@ -284,11 +290,11 @@ fn lossy(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Appends a request of these words.
-pub fn encode_request<W: AsRef<[u8]>>(words: &[W], out: &mut Vec<u8>) {
+/// Appends a request with the arguments `args` to `out`.
+pub fn encode_request<W: AsRef<[u8]>>(args: &[W], out: &mut Vec<u8>) {
     let mut request = Reply::new(out, false);
-    request.array(words.len());
-    for word in words {
+    request.array(args.len());
+    for word in args {
         request.bulk(word.as_ref());
     }
 }
@@ -325,7 +331,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn values_come_back_as_encoded_however_they_arrive(
+        fn values_round_trip_with_any_chunking(
             value in values(),
             cuts in prop::collection::vec(any::<prop::sample::Index>(), 0..6),
         ) {
@@ -346,16 +352,16 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_are_too_strange(bytes in prop::collection::vec(
+        fn arbitrary_input_does_not_panic(bytes in prop::collection::vec(
             prop::sample::select(b"*$:+-%~|=#_,(0123-\r\n".to_vec()), 0..60)
         ) {
-            // Whatever it says, it returns.
+            // Any result is acceptable, as long as parsing terminates without a panic.
             let _ = Value::parse(&bytes);
         }
     }
 
     #[test]
-    fn both_protocols_nils_and_attributes() {
+    fn parses_nils_and_attributes() {
         let whole = |bytes: &[u8]| Value::parse(bytes).unwrap().unwrap().0;
         assert_eq!(whole(b"$-1\r\n"), Value::Nil);
         assert_eq!(whole(b"*-1\r\n"), Value::Nil);
@@ -365,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_reply_is_an_error() {
+    fn malformed_replies_are_rejected() {
         assert_eq!(skip_reply(b"hello\r\n"), Err(ReplyError::Type(b'h')));
         assert_eq!(skip_reply(b"$x\r\n"), Err(ReplyError::Number));
         assert_eq!(skip_reply(b"*-2\r\n"), Err(ReplyError::Number));

@@ -1,56 +1,59 @@
-//! What an arbiter knows of the catalog, under a lease.
+//! A worker thread's leased cache of the script catalog.
 //!
-//! An answer of the catalog counts for [`LEASE_MS`] from when it was asked for. `SCRIPT FLUSH` and changes of
-//! libraries wait longer than that before they are acknowledged, so no node uses what is gone after that. A new
-//! script needs no wait: an arbiter asks for what it does not know.
+//! A catalog response is valid for [`LEASE_MS`] from the time of the request. `SCRIPT FLUSH` and
+//! library changes wait longer than that before they are acknowledged, so afterwards no node uses a
+//! removed script or function. Adding a script needs no wait, because a cache miss queries the
+//! catalog.
 
 use super::libraries::Libraries;
 use quorate_base::ids::Now;
-use quorate_commands::catalog::{CatalogAnswer, NO_LIBRARIES};
+use quorate_commands::catalog::{CatalogReply, NO_LIBRARIES};
 use quorate_commands::scripts::Callee;
 use quorate_lua::{ScriptFlags, Sha};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// For how long an answer of the catalog counts.
+/// The time for which a catalog response is valid.
 pub const LEASE_MS: u64 = 200;
 
-/// After so long every lease has ended, on clocks that differ in speed by a tenth.
-pub const LEASES_END_MS: u64 = LEASE_MS + LEASE_MS / 4;
+/// The time after which every lease has expired, allowing for clock rates that differ by 10%.
+pub const LEASE_EXPIRY_WAIT_MS: u64 = LEASE_MS + LEASE_MS / 4;
 
-/// With more scripts, or bytes of them, the cache begins anew.
+/// The maximum number and total size of cached scripts. The cache is cleared when either is
+/// exceeded.
 const CACHED_MAX: usize = 4096;
 const CACHED_BYTES_MAX: usize = 32 << 20;
 
-/// A script or a function that can be called.
+/// A callable script or function.
 #[derive(Clone, Debug)]
 pub struct Program {
-    /// The digest of the text.
+    /// The SHA-1 digest of `text`.
     pub sha: Sha,
-    /// The script, or the function's library.
+    /// The source of the script, or of the function's library.
     pub text: Arc<[u8]>,
-    /// The name of the function.
+    /// The function's name, or `None` for a script.
     pub function: Option<Vec<u8>>,
-    /// What it may do.
+    /// The declared flags, such as `no-writes`.
     pub flags: ScriptFlags,
 }
 
-/// An arbiter's copy of the catalog.
+/// A worker thread's copy of the catalog.
 #[derive(Debug)]
 pub struct CatalogCache {
     scripts: BTreeMap<Sha, Program>,
     bytes: usize,
     flushes: u64,
     libraries: Arc<Libraries>,
-    /// The version of `libraries`, and the one that the catalog has told last.
+    /// The version of the compiled `libraries`. The next field is the version that the catalog last
+    /// reported.
     compiled: Sha,
-    told: Sha,
-    /// Of the questions that were answered, the one that was asked last.
+    reported: Sha,
+    /// The most recently sent request that has received a response.
     latest: Option<CatalogTicket>,
-    questions: u64,
+    requests: u64,
 }
 
-/// When the catalog was asked.
+/// The sequence number and send time of a catalog request.
 #[derive(Clone, Copy, Debug)]
 pub struct CatalogTicket {
     number: u64,
@@ -65,46 +68,47 @@ impl Default for CatalogCache {
             flushes: 0,
             libraries: Arc::default(),
             compiled: NO_LIBRARIES,
-            told: NO_LIBRARIES,
+            reported: NO_LIBRARIES,
             latest: None,
-            questions: 0,
+            requests: 0,
         }
     }
 }
 
 impl CatalogCache {
-    /// The catalog is about to be asked.
-    pub fn ask(&mut self, now: Now) -> CatalogTicket {
-        self.questions += 1;
-        CatalogTicket { number: self.questions, at: now }
+    /// Records that a catalog request is about to be sent, and returns its ticket.
+    pub fn begin_request(&mut self, now: Now) -> CatalogTicket {
+        self.requests += 1;
+        CatalogTicket { number: self.requests, at: now }
     }
 
-    /// It has answered.
-    pub fn hear(&mut self, ticket: CatalogTicket, answer: &CatalogAnswer) {
+    /// Applies a catalog response and renews the lease. Ignores the response if a newer request has
+    /// already completed.
+    pub fn on_response(&mut self, ticket: CatalogTicket, answer: &CatalogReply) {
         if self.latest.is_some_and(|latest| latest.number > ticket.number) {
             return;
         }
         if answer.flushes != self.flushes {
             (self.scripts, self.bytes) = (BTreeMap::new(), 0);
         }
-        (self.latest, self.flushes, self.told) = (Some(ticket), answer.flushes, answer.version);
+        (self.latest, self.flushes, self.reported) = (Some(ticket), answer.flushes, answer.version);
     }
 
-    /// How many milliseconds of the lease have passed, by the clock that has gone further: the monotonic
-    /// one of a virtual machine may stand still.
+    /// Returns the age of the lease in milliseconds. Uses whichever of the monotonic and wall
+    /// clocks has advanced more, because a virtual machine's monotonic clock may stop.
     pub fn age(&self, now: Now) -> u64 {
         self.latest.map_or(u64::MAX, |CatalogTicket { at, .. }| {
             now.mono.saturating_sub(at.mono).max(now.wall.0.saturating_sub(at.wall.0))
         })
     }
 
-    /// The script with this digest.
+    /// Returns the cached script with this digest.
     pub fn script(&self, sha: Sha) -> Option<&Program> {
         self.scripts.get(&sha)
     }
 
-    /// Keeps a script, unless all were flushed since the catalog gave this `answer` about it.
-    pub fn keep_script(&mut self, program: Program, answer: Option<&CatalogAnswer>) {
+    /// Caches a script, unless a flush has happened since the catalog returned it in `answer`.
+    pub fn insert_script(&mut self, program: Program, answer: Option<&CatalogReply>) {
         if answer.is_some_and(|answer| answer.flushes != self.flushes) {
             return;
         }
@@ -115,11 +119,12 @@ impl CatalogCache {
         self.bytes -= self.scripts.insert(program.sha, program).map_or(0, |same| same.text.len());
     }
 
-    /// The function of this name, if it is surely the present one.
+    /// Returns the function with this name, provided that the libraries are current and the lease
+    /// is valid.
     pub fn function(&self, name: &[u8], now: Now) -> Option<&Program> {
         self.libraries
             .function(name)
-            .filter(|_| self.compiled == self.told && self.age(now) < LEASE_MS)
+            .filter(|_| self.compiled == self.reported && self.age(now) < LEASE_MS)
     }
 
     /// Returns the script or function that the first argument of a call names, if it is cached.
@@ -132,13 +137,13 @@ impl CatalogCache {
         }
     }
 
-    /// The libraries as they were last compiled, and their version.
+    /// Returns the most recently compiled libraries and their version.
     pub fn libraries(&self) -> (Arc<Libraries>, Sha) {
         (self.libraries.clone(), self.compiled)
     }
 
-    /// Keeps the libraries of a version.
-    pub fn keep_libraries(&mut self, libraries: Arc<Libraries>, version: Sha) {
+    /// Stores the compiled libraries of `version`.
+    pub fn set_libraries(&mut self, libraries: Arc<Libraries>, version: Sha) {
         (self.libraries, self.compiled) = (libraries, version);
     }
 }

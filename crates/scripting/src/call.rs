@@ -1,17 +1,19 @@
-//! A call of a script as an operation, and its answer.
+//! The encoding of a script call as a batch operation, and of its result.
 //!
 //! ```text
-//! arguments: | head | function | text, or nothing | restrictions | keys .. | arguments .. |
-//!      head: | digest, 20 | kind, 1 | flags, 1 | keys, 4 | time, 8 | seed, 8 |
+//! arguments: | header | function | source, or empty | ACL rules | keys .. | arguments .. |
+//!    header: | digest, 20 | kind, 1 | flags, 1 | keys, 4 | time, 8 | seed, 8 |
 //! ```
+//!
+//! The numbers are sizes in bytes.
 
 use super::cache::Program;
 use quorate_acl::denials::DenialReason;
 use quorate_base::ids::PartitionId;
 use quorate_batch::{Args, Batch, Op, OpHead};
 use quorate_commands::argv::Argv;
-use quorate_commands::plan::Placing;
-use quorate_commands::scripts::{CALL, Callee, READING_CALL};
+use quorate_commands::plan::RoutingContext;
+use quorate_commands::scripts::{CALL, Callee, READ_ONLY_CALL};
 use quorate_commands::spec::{READONLY, Spec};
 use quorate_lua::{ScriptFlags, Sha};
 use quorate_store::tables::Access;
@@ -19,39 +21,40 @@ use std::ops::Range;
 use std::sync::Arc;
 
 const HEAD_BYTES: usize = 42;
-/// Arguments before the keys.
+/// The number of operation arguments that precede the keys.
 const PREFIX_ARGS: usize = 4;
 
-/// What is called.
+/// The kind of code that a call executes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallKind {
-    /// A script of `EVAL`.
+    /// A script, as in `EVAL`.
     Script,
-    /// A function of a library.
+    /// A library function, as in `FCALL`.
     Function,
-    /// An ordinary command that stands beside scripts in a transaction. Its words are the arguments.
+    /// An ordinary command in a transaction that also contains scripts. The call's arguments are
+    /// the command name and its arguments.
     Command,
 }
 
-/// All of a call that has to be the same in each of its runs.
+/// The header of a call: the inputs that must be identical in every run.
 #[derive(Clone, Copy, Debug)]
 pub struct ScriptCall {
-    /// What is called.
+    /// Whether this is a script, a function or a command.
     pub kind: CallKind,
     /// The digest of the script, or of the function's library.
     pub sha: Sha,
-    /// What it may do.
+    /// The script's flags, such as `no-writes`.
     pub flags: ScriptFlags,
-    /// How many of its words are keys.
+    /// The number of leading arguments that are keys.
     pub keys: usize,
-    /// What `TIME` tells it, in microseconds since the Unix epoch.
+    /// The time that `TIME` returns to the script, in microseconds since the Unix epoch.
     pub micros: u64,
-    /// Where its random numbers begin.
+    /// The seed for the call's random numbers.
     pub seed: u64,
 }
 
 impl ScriptCall {
-    /// The call that an operation is; none if it is damaged.
+    /// Decodes the call in an operation. Returns `None` if it is malformed.
     #[inline]
     pub fn read(op: &Op<'_>) -> Option<ScriptCall> {
         let (sha, rest) = op.args.get(0).split_first_chunk()?;
@@ -67,35 +70,37 @@ impl ScriptCall {
             micros: u64::from_le_bytes(*micros),
             seed: u64::from_le_bytes(seed.try_into().ok()?),
         };
-        (call.keys <= ScriptCall::words(op).len()).then_some(call)
+        (call.keys <= ScriptCall::arguments(op).len()).then_some(call)
     }
 
-    /// The name of the function, if one is called.
+    /// Returns the function name, which is empty unless the call is to a function.
     pub fn function<'a>(op: &Op<'a>) -> &'a [u8] {
         op.args.get(1)
     }
 
-    /// The script's text, if it was sent along.
+    /// Returns the script's source, which is empty unless it was sent with the call.
     pub fn text<'a>(op: &Op<'a>) -> &'a [u8] {
         op.args.get(2)
     }
 
-    /// The rules of the caller, wherever the call runs. Empty if it may do everything.
+    /// Returns the caller's ACL rules, which apply on whichever node runs the call. Empty if the
+    /// caller is unrestricted.
     pub fn restrictions<'a>(op: &Op<'a>) -> &'a [u8] {
         op.args.get(3)
     }
 
-    /// Keys and arguments.
-    pub fn words<'a>(op: &Op<'a>) -> Args<'a> {
+    /// Returns the keys, followed by the other arguments.
+    pub fn arguments<'a>(op: &Op<'a>) -> Args<'a> {
         op.args.tail(PREFIX_ARGS)
     }
 
-    /// The keys that it declares.
+    /// Returns the declared keys.
     pub fn declared<'a>(op: &Op<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-        ScriptCall::words(op).iter().take(ScriptCall::read(op).map_or(0, |call| call.keys))
+        ScriptCall::arguments(op).iter().take(ScriptCall::read(op).map_or(0, |call| call.keys))
     }
 
-    /// Whether it is refused where memory is scarce, before it has asked for any.
+    /// Returns whether the call is rejected up front when the memory limit is reached, even before
+    /// it writes anything.
     pub(super) fn needs_memory(&self) -> bool {
         let has = |flag| self.flags.has(flag);
         has(ScriptFlags::DECLARED) && !has(ScriptFlags::NO_WRITES) && !has(ScriptFlags::ALLOW_OOM)
@@ -112,19 +117,19 @@ impl ScriptCall {
     }
 }
 
-/// Calls that take effect in their order, with the texts of their scripts.
+/// An ordered list of calls, with the sources of their scripts.
 #[derive(Clone, Debug, Default)]
 pub struct CallList {
     ops: Batch,
     texts: Vec<Arc<[u8]>>,
-    /// Those of the user whose calls are appended.
+    /// The ACL rules attached to each appended call.
     restrictions: Arc<[u8]>,
-    /// Flags that every appended call gets.
+    /// The flags added to each appended call.
     flags: ScriptFlags,
 }
 
 impl CallList {
-    /// Calls that are appended from now on are those of a user with these restrictions.
+    /// Sets the ACL rules for calls that are appended from now on.
     pub fn restrict(&mut self, restrictions: Arc<[u8]>) {
         self.restrictions = restrictions;
     }
@@ -135,16 +140,18 @@ impl CallList {
         self.flags = if reports { REPORTS_CHANGES } else { ScriptFlags::default() };
     }
 
-    /// Appends a client's call of `program`. `micros` and `seed` are its time and its chance.
+    /// Appends a client's call to `program`. `micros` is the call's time, and `seed` is its random
+    /// seed.
     ///
     /// # Errors
-    /// What the client is told, if it cannot be called so.
+    /// Returns the error reply if the key count is invalid, or if a read-only command calls a
+    /// script whose flags allow writes.
     pub fn push(
         &mut self,
         (spec, callee): (&Spec, Callee),
         argv: Argv<'_>,
         program: &Program,
-        place: &Placing<'_>,
+        place: &RoutingContext<'_>,
         (micros, seed): (u64, u64),
     ) -> Result<(), &'static str> {
         let keys = callee.keys(argv.get(2), argv.len() - 3)?;
@@ -166,7 +173,13 @@ impl CallList {
     }
 
     /// Appends an ordinary command.
-    pub fn push_command(&mut self, spec: &Spec, argv: Argv<'_>, place: &Placing<'_>, seed: u64) {
+    pub fn push_command(
+        &mut self,
+        spec: &Spec,
+        argv: Argv<'_>,
+        place: &RoutingContext<'_>,
+        seed: u64,
+    ) {
         let reads = spec.access() == Access::Read;
         let flags = if reads { ScriptFlags::NO_WRITES } else { ScriptFlags::default() };
         let (kind, sha) = (CallKind::Command, Sha([0; 20]));
@@ -174,8 +187,14 @@ impl CallList {
         self.texts.push(Arc::default());
     }
 
-    fn append(&mut self, call: &ScriptCall, function: &[u8], words: Argv<'_>, place: &Placing<'_>) {
-        let code = if call.flags.has(ScriptFlags::NO_WRITES) { READING_CALL } else { CALL };
+    fn append(
+        &mut self,
+        call: &ScriptCall,
+        function: &[u8],
+        words: Argv<'_>,
+        place: &RoutingContext<'_>,
+    ) {
+        let code = if call.flags.has(ScriptFlags::NO_WRITES) { READ_ONLY_CALL } else { CALL };
         let hash = if call.keys > 0 { place.hasher.hash(words.get(0)) } else { 0 };
         // The partition is chosen when it is sent.
         let head = OpHead {
@@ -185,77 +204,79 @@ impl CallList {
             resp3: place.resp3,
             hash,
         };
-        // An ordinary command was checked by its Session.
+        // An ordinary command has already passed the ACL check in its Session.
         let restrictions =
             if call.kind == CallKind::Command { &[] } else { &self.restrictions[..] };
         [&call.head(), function, b"", restrictions].iter().for_each(|arg| self.ops.push_arg(arg));
         self.ops.push(head, words.from(0));
     }
 
-    /// Appends some calls of another list.
+    /// Appends a range of calls from another list.
     pub fn extend(&mut self, other: &CallList, calls: Range<usize>) {
         self.texts.extend_from_slice(&other.texts[calls.clone()]);
         calls.for_each(|index| self.ops.push_op(&other.ops.op(index)));
     }
 
-    /// The calls as operations, without their texts.
+    /// Returns the calls as operations, without their sources.
     pub fn ops(&self) -> &Batch {
         &self.ops
     }
 
-    /// Appends a call to a batch together with its text, for a Bucket that does not know the script.
-    pub fn introduce(op: &Op<'_>, text: &[u8], batch: &mut Batch) {
+    /// Appends a call and its source to `batch`, for a Bucket that has not compiled the script.
+    pub fn push_with_source(op: &Op<'_>, text: &[u8], batch: &mut Batch) {
         let prefix = [op.args.get(0), op.args.get(1), text, ScriptCall::restrictions(op)];
-        batch.push(op.head, prefix.into_iter().chain(ScriptCall::words(op).iter()));
+        batch.push(op.head, prefix.into_iter().chain(ScriptCall::arguments(op).iter()));
     }
 
-    /// The text of a call's script.
+    /// Returns the source of the call at `index`.
     pub fn text(&self, index: usize) -> &[u8] {
         &self.texts[index]
     }
 
-    /// Forgets the calls and keeps the buffers.
+    /// Removes all calls, retaining the buffers' capacity.
     pub fn clear(&mut self) {
         self.ops.clear();
         self.texts.clear();
     }
 }
 
-/// A flag of a call, which no script can declare: see [`CallList::report_changes`].
+/// An internal call flag that scripts cannot declare. See [`CallList::report_changes`].
 pub(super) const REPORTS_CHANGES: ScriptFlags = ScriptFlags(1 << 7);
 
-/// First bytes of answers that are more than a reply, or less. No reply begins so.
+/// The tag bytes of results that are not a plain reply. No RESP reply starts with one of them.
 pub(super) const NEEDS_LOCKS: u8 = 1;
 pub(super) const NEEDS_TEXT: u8 = 2;
 const HAS_NOTICES: u8 = 3;
 
-/// What became of a call.
+/// The result of a call.
 #[derive(Debug)]
-pub enum CallAnswer<'a> {
-    /// It has taken effect, or was refused: its reply, and what it has to tell others.
+pub enum CallResult<'a> {
+    /// The call took effect or was rejected. Holds its reply and its deferred side effects.
     Reply(&'a [u8], Notices<'a>),
-    /// It has not run: it needs a transaction.
+    /// The call did not run, because it needs a transaction.
     NeedsLocks,
-    /// It has not run: the Bucket does not know the script.
+    /// The call did not run, because the Bucket does not have the script's source.
     NeedsText,
 }
 
-impl CallAnswer<'_> {
-    /// Reads an answer.
-    pub fn read(answer: &[u8]) -> CallAnswer<'_> {
+impl CallResult<'_> {
+    /// Decodes a result.
+    pub fn read(answer: &[u8]) -> CallResult<'_> {
         match answer {
-            [NEEDS_LOCKS] => CallAnswer::NeedsLocks,
-            [NEEDS_TEXT] => CallAnswer::NeedsText,
+            [NEEDS_LOCKS] => CallResult::NeedsLocks,
+            [NEEDS_TEXT] => CallResult::NeedsText,
             [HAS_NOTICES, rest @ ..] => {
-                let (notices, reply) = counted(rest).unwrap_or((b"", b"-ERR a damaged answer\r\n"));
-                CallAnswer::Reply(reply, Notices(notices))
+                let (notices, reply) =
+                    split_length_prefixed(rest).unwrap_or((b"", b"-ERR a damaged answer\r\n"));
+                CallResult::Reply(reply, Notices(notices))
             }
-            reply => CallAnswer::Reply(reply, Notices(b"")),
+            reply => CallResult::Reply(reply, Notices(b"")),
         }
     }
 }
 
-/// What a script tells others. That waits until it has taken effect, so it is told once.
+/// A side effect of a script outside the keyspace. It is deferred until the call commits, so that
+/// it happens once even if the script is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Notice<'a> {
     /// `PUBLISH`: a channel and a message.
@@ -264,7 +285,7 @@ pub enum Notice<'a> {
     PublishToShard(&'a [u8], &'a [u8]),
     /// `redis.log`: a level from 0 (debug) to 3 (warning), and a line.
     Log(u8, &'a [u8]),
-    /// For `ACL LOG`: what the script was denied.
+    /// An ACL denial inside the script, for `ACL LOG`.
     Denied(DenialReason, &'a [u8]),
     /// For `CLIENT TRACKING ... NOLOOP`: one command of the script changed this key.
     Changed(&'a [u8]),
@@ -296,9 +317,9 @@ impl<'a> Iterator for Notices<'a> {
 
     fn next(&mut self) -> Option<Notice<'a>> {
         let (kind, rest) = self.0.split_first()?;
-        let (subject, rest) = counted(rest)?;
+        let (subject, rest) = split_length_prefixed(rest)?;
         let text;
-        (text, self.0) = counted(rest)?;
+        (text, self.0) = split_length_prefixed(rest)?;
         Some(match kind {
             0 => Notice::Publish(subject, text),
             1 => Notice::PublishToShard(subject, text),
@@ -309,16 +330,17 @@ impl<'a> Iterator for Notices<'a> {
     }
 }
 
-/// Puts notices before the reply that `begun` at this place.
-pub(super) fn enclose(notices: &[u8], out: &mut Vec<u8>, begun: usize) {
+/// Inserts `notices` before the reply that starts at offset `begun` of `out`.
+pub(super) fn prepend_notices(notices: &[u8], out: &mut Vec<u8>, begun: usize) {
     if !notices.is_empty() {
         let length = (notices.len() as u32).to_le_bytes();
         out.splice(begun..begun, [&[HAS_NOTICES][..], &length, notices].concat());
     }
 }
 
-/// Bytes behind their number, and what follows them.
-fn counted(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+/// Splits off a byte string with a 32-bit length prefix. Returns the string and the remaining
+/// bytes.
+fn split_length_prefixed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     rest.split_at_checked(u32::from_le_bytes(*length) as usize)
 }

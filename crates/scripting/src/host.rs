@@ -1,65 +1,68 @@
-//! What `redis.call` means: which commands a script may call, and where each is answered.
+//! The implementation of `redis.call`: checks whether a script may run a command, and dispatches
+//! it.
 
 use super::call::{CallKind, Notice, ScriptCall};
-use super::{ScriptLimits, Surroundings, Unfinished};
+use super::{RetryReason, RunContext, ScriptLimits};
 use quorate_acl::denials::Denial;
 use quorate_acl::rights::Rights;
 use quorate_base::ids::Millis;
-use quorate_batch::flight::KEEP_BYTES_MAX;
+use quorate_batch::in_flight::KEEP_BYTES_MAX;
 use quorate_batch::source::KeySource;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::client::Client;
-use quorate_commands::facts::Facts;
-use quorate_commands::plan::Placing;
+use quorate_commands::plan::RoutingContext;
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{self, ADMIN, FAST, NOSCRIPT, Run, Spec, WRITE};
-use quorate_commands::workspace::{Obstacle, Workspace};
+use quorate_commands::stats::NodeStats;
+use quorate_commands::workspace::{AbortReason, Workspace};
 use quorate_lua::{Host, ScriptFlags, Stop};
 use quorate_pubsub::TopicKind;
 
 pub(super) const NO_MEMORY: &str =
     "OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'";
 
-/// The clock is looked at after so many quick commands, and after each of the others.
-const CALLS_BETWEEN_LOOKS: u32 = 16;
+/// The number of fast commands between two deadline checks. Any other command counts as half of
+/// this.
+const CALLS_PER_DEADLINE_CHECK: u32 = 16;
 
-/// The first so many writes of a run are not timed, if they are of the quick kind.
+/// The number of initial writes in a run that are not timed, provided that they are fast commands.
 const UNTIMED_WRITES_MAX: usize = 8;
 
-/// Lines that one run may log, and the bytes of each.
+/// The maximum number of lines that one run may log, and the maximum length of each.
 const LINES_MAX: u32 = 100;
 const LINE_BYTES_MAX: usize = 1 << 10;
 
-/// The world of one run.
+/// The Lua host for one run.
 pub(super) struct ScriptHost<'a> {
     call: &'a ScriptCall,
-    /// None if the caller may do everything.
+    /// The caller's permissions, or `None` if the caller is unrestricted.
     rights: Option<&'a Rights>,
     workspace: &'a mut Workspace,
-    place: Placing<'a>,
+    place: RoutingContext<'a>,
     limits: ScriptLimits,
     source: &'a mut dyn KeySource,
-    around: &'a mut dyn Surroundings,
+    context: &'a mut dyn RunContext,
     words: &'a mut ArgvBuf,
     notices: Vec<u8>,
     calls: u32,
     lines: u32,
-    /// Why the run was stopped, unless it has asked for too much.
-    unfinished: Option<Unfinished>,
+    /// The reason to retry a stopped run. `None` if the run was not stopped, or if it exceeded a
+    /// size limit.
+    retry_reason: Option<RetryReason>,
 }
 
 impl<'a> ScriptHost<'a> {
     pub(super) fn new(
         (call, rights): (&'a ScriptCall, Option<&'a Rights>),
         workspace: &'a mut Workspace,
-        place: Placing<'a>,
+        place: RoutingContext<'a>,
         limits: ScriptLimits,
         source: &'a mut dyn KeySource,
-        around: &'a mut dyn Surroundings,
+        context: &'a mut dyn RunContext,
         words: &'a mut ArgvBuf,
     ) -> ScriptHost<'a> {
-        let (notices, calls, lines, unfinished) = (Vec::new(), 0, 0, None);
+        let (notices, calls, lines, retry_reason) = (Vec::new(), 0, 0, None);
         ScriptHost {
             call,
             rights,
@@ -67,28 +70,29 @@ impl<'a> ScriptHost<'a> {
             place,
             limits,
             source,
-            around,
+            context,
             words,
             notices,
             calls,
             lines,
-            unfinished,
+            retry_reason,
         }
     }
 
-    /// Why the run was stopped, and its notices.
-    pub(super) fn end(self) -> (Option<Unfinished>, Vec<u8>) {
-        (self.unfinished, self.notices)
+    /// Returns the reason to retry the run, if any, and its encoded notices.
+    pub(super) fn finish(self) -> (Option<RetryReason>, Vec<u8>) {
+        (self.retry_reason, self.notices)
     }
 
-    /// Carries out a command, and appends its reply.
+    /// Executes a command and appends its reply.
     pub(super) fn command(
         &mut self,
         words: &[&[u8]],
         resp3: bool,
         out: &mut Vec<u8>,
     ) -> Result<(), Stop> {
-        // One string may be given many times, so this is not bounded by Lua's memory.
+        // A script can pass the same string many times, so Lua's memory limit does not bound this
+        // total.
         let bytes: usize = words.iter().map(|word| word.len()).sum();
         if bytes > self.limits.written {
             return Err(Stop);
@@ -110,10 +114,10 @@ impl<'a> ScriptHost<'a> {
         done
     }
 
-    /// The row of a command that may be called, or why it may not.
+    /// Returns the command's spec if the script may call it, or the error reply otherwise.
     fn admit(&mut self, argv: Argv<'_>, bytes: usize) -> Result<&'static Spec, String> {
         let spec = spec::find(argv).ok_or("ERR Unknown Redis command called from script")?;
-        if !spec.admits(argv.len()) {
+        if !spec.accepts_arity(argv.len()) {
             return Err("ERR Wrong number of args calling Redis command from script".into());
         }
         if self.call.kind == CallKind::Command {
@@ -123,7 +127,7 @@ impl<'a> ScriptHost<'a> {
             return Err("ERR This Redis command is not allowed from script".into());
         }
         if let Err(denial) = self.check(spec, argv) {
-            self.note(Notice::Denied(denial.reason, &denial.object));
+            self.log_notice(Notice::Denied(denial.reason, &denial.object));
             return Err(denial.script_error());
         }
         if self.call.flags.has(ScriptFlags::NO_WRITES) && spec.may_write() {
@@ -144,13 +148,13 @@ impl<'a> ScriptHost<'a> {
 
     fn check(&self, spec: &Spec, argv: Argv<'_>) -> Result<(), Denial> {
         match self.rights {
-            Some(rights) if !rights.surely_allow(spec, argv) => rights.check(spec, argv),
+            Some(rights) if !rights.fast_path_allows(spec, argv) => rights.check(spec, argv),
             _ => Ok(()),
         }
     }
 
-    /// Keeps something for a log, unless the run has logged enough.
-    fn note(&mut self, notice: Notice<'_>) {
+    /// Records a notice for a log, unless the run has reached `LINES_MAX`.
+    fn log_notice(&mut self, notice: Notice<'_>) {
         if self.lines < LINES_MAX {
             self.lines += 1;
             notice.write(&mut self.notices);
@@ -163,8 +167,8 @@ impl<'a> ScriptHost<'a> {
         argv: Argv<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), Stop> {
-        self.calls += if spec.flags & FAST != 0 { 1 } else { CALLS_BETWEEN_LOOKS / 2 };
-        if self.calls > CALLS_BETWEEN_LOOKS {
+        self.calls += if spec.flags & FAST != 0 { 1 } else { CALLS_PER_DEADLINE_CHECK / 2 };
+        if self.calls > CALLS_PER_DEADLINE_CHECK {
             self.calls = 0;
             self.poll()?;
         }
@@ -173,22 +177,32 @@ impl<'a> ScriptHost<'a> {
             Run::Data(_) => {
                 let counts =
                     spec.flags & FAST == 0 || self.workspace.effects().len() >= UNTIMED_WRITES_MAX;
-                let since = (spec.flags & WRITE != 0 && counts).then(|| self.around.elapsed());
+                let since = (spec.flags & WRITE != 0 && counts).then(|| self.context.elapsed());
                 let executed = self.workspace.execute(spec, argv, &self.place, self.source, out);
                 if let Some(since) = since {
-                    self.workspace.note_time(self.around.elapsed().saturating_sub(since));
+                    self.workspace.record_time(self.context.elapsed().saturating_sub(since));
                 }
-                self.unfinished = (executed == Err(Obstacle::Lacks)).then_some(Unfinished::Lacks);
+                self.retry_reason =
+                    (executed == Err(AbortReason::MissingKey)).then_some(RetryReason::MissingKeys);
                 return executed.map_err(|_| Stop);
             }
-            // The table and the time are the script's own.
+            // `SELECT` and `TIME` use the script's own table and time, not the connection's.
             Run::Session(run) if matches!(spec.name, "select" | "time") => {
                 let mut client = Client::new(0, String::new(), String::new(), Millis(0));
                 (client.table, client.micros) = (self.place.table, self.call.micros);
-                run(&mut client, &Facts::default(), argv, &mut Reply::new(out, self.place.resp3));
+                run(
+                    &mut client,
+                    &NodeStats::default(),
+                    argv,
+                    &mut Reply::new(out, self.place.resp3),
+                );
                 self.place.table = client.table;
             }
-            _ => self.around.answer(spec, argv, &mut Reply::new(out, self.place.resp3)),
+            _ => self.context.execute_node_command(
+                spec,
+                argv,
+                &mut Reply::new(out, self.place.resp3),
+            ),
         }
         if let Run::PubSub(PubSubCall::Publish(kind)) = spec.run
             && out.get(begun) == Some(&b':')
@@ -215,14 +229,14 @@ impl Host for ScriptHost<'_> {
     }
 
     fn log(&mut self, level: u8, line: &[u8]) {
-        self.note(Notice::Log(level, &line[..line.len().min(LINE_BYTES_MAX)]));
+        self.log_notice(Notice::Log(level, &line[..line.len().min(LINE_BYTES_MAX)]));
     }
 
     fn poll(&mut self) -> Result<(), Stop> {
-        if !self.around.is_late(self.source.is_guessing()) {
+        if !self.context.is_late(self.source.is_speculative()) {
             return Ok(());
         }
-        self.unfinished = Some(Unfinished::Late);
+        self.retry_reason = Some(RetryReason::TimedOut);
         Err(Stop)
     }
 }

@@ -1,46 +1,51 @@
-//! Calls that run in the Bucket that leads their keys.
+//! Runs calls directly in the Bucket that leads their keys, without locks.
 //!
-//! They take effect in their order. So the first one that cannot run here ends the batch, and the rest is left.
+//! Calls must take effect in order, so execution stops at the first call that cannot run here. The
+//! remaining calls are not executed.
 
 use super::call::{NEEDS_LOCKS, NEEDS_TEXT, ScriptCall};
-use super::{Evaluator, Surroundings, Unfinished};
+use super::{Evaluator, RetryReason, RunContext};
 use quorate_base::ids::Now;
 use quorate_batch::{Batch, Replies};
 use quorate_commands::{Redis, effects};
 use quorate_partition::bucket::{Bucket, Executed, InPlace};
 
-/// The clock is looked at after so many calls, however short they are.
-const CALLS_BETWEEN_LOOKS: usize = 32;
+/// The maximum number of calls between two deadline checks, however short the calls are.
+const CALLS_PER_DEADLINE_CHECK: usize = 32;
 
 impl Evaluator {
-    /// Runs a batch of one call or more. `replies` is a recycled buffer, empty.
+    /// Runs a non-empty batch of calls. `replies` is an empty buffer to reuse.
     pub fn run_in_place(
         &mut self,
         bucket: &mut Bucket<Redis>,
         (batch, mut replies): (Batch, Replies),
         now: Now,
-        around: &mut dyn Surroundings,
+        context: &mut dyn RunContext,
     ) -> Executed {
         bucket.prefetch(std::iter::once(&batch));
         let mut site = bucket.in_place(batch.head(0).partition, now);
         for (index, op) in batch.iter().enumerate() {
-            match self.run(&op, ScriptCall::text(&op), &mut site, around, &mut replies.bytes) {
+            match self.run(&op, ScriptCall::text(&op), &mut site, context, &mut replies.bytes) {
                 Ok(()) => {}
                 Err(unfinished) => {
-                    // A later call may have failed only for what those before it have taken.
+                    // Only the first call reports why it failed. A later call may have failed
+                    // merely because earlier calls used up the time or other resources.
                     match unfinished {
                         _ if index > 0 => {}
-                        Unfinished::Unknown => replies.push(&[NEEDS_TEXT]),
-                        Unfinished::Lacks | Unfinished::Late => replies.push(&[NEEDS_LOCKS]),
+                        RetryReason::NotLoaded => replies.push(&[NEEDS_TEXT]),
+                        RetryReason::MissingKeys | RetryReason::TimedOut => {
+                            replies.push(&[NEEDS_LOCKS])
+                        }
                     }
                     break;
                 }
             }
-            let is_dear = self.workspace.replay().is_noticeable();
+            let is_expensive = self.workspace.replay().is_noticeable();
             self.commit(index, &mut site);
             replies.end();
-            let looks = is_dear || replies.len().is_multiple_of(CALLS_BETWEEN_LOOKS);
-            if site.is_full(&replies) || looks && around.is_late(false) {
+            let checks_deadline =
+                is_expensive || replies.len().is_multiple_of(CALLS_PER_DEADLINE_CHECK);
+            if site.is_full(&replies) || checks_deadline && context.is_late(false) {
                 break;
             }
         }
@@ -49,7 +54,7 @@ impl Evaluator {
 
     fn commit(&mut self, index: usize, site: &mut InPlace<'_, Redis>) {
         let workspace = &mut self.workspace;
-        site.take_room(workspace.grown());
+        site.reserve_memory(workspace.grown());
         match site.logged() {
             None => {
                 workspace.drop_copies();
@@ -57,10 +62,10 @@ impl Evaluator {
             }
             Some(_) if !workspace.effects().is_empty() => {
                 site.commit(index, workspace.effects());
-                workspace.take_written(|key, held| site.foresee(key, held));
+                workspace.take_written(|key, held| site.record_pending_value(key, held));
             }
             Some(_) if site.may_answer() => {}
-            Some(partition) => site.commit(index, &effects::nothing(partition)),
+            Some(partition) => site.commit(index, &effects::noop(partition)),
         }
         workspace.clear();
     }

@@ -1,14 +1,15 @@
-//! Calls that run under the locks of one transaction, in their order.
+//! Runs a list of calls, in order, under the locks of one transaction.
 //!
-//! A call is *done* once it has run without a guess. It does not run again unless the transaction loses its
-//! locks. A call that is stopped has an error for its reply and no effect, and the others go on.
+//! A call is *done* once it has run without speculating about a missing key. It runs again only if
+//! the transaction loses its locks or has to reread its keys. A stopped call gets an error reply
+//! and has no effect, and the remaining calls continue.
 
+use super::batching::{PREDICTED_KEYS_MAX, UndeclaredKeys};
 use super::call::{CallList, ScriptCall};
-use super::convoys::{HABIT_KEYS_MAX, Habit};
-use super::holdings::{HeldSource, Holdings, KeyFetch, OnLack};
-use super::{Evaluator, Surroundings, Unfinished, too_much};
+use super::locked_keys::{KeyFetch, LockedKeySource, LockedKeys, OnMissingKey};
+use super::{Evaluator, RetryReason, RunContext, size_limit_error};
 use quorate_base::ids::{PartitionId, TableSet, TxnId};
-use quorate_batch::machine::{AnswerBytes, Effort};
+use quorate_batch::machine::{TxnCost, TxnReplyBytes};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, Replies};
 use quorate_commands::reply::Reply;
@@ -16,186 +17,195 @@ use quorate_commands::scripts::CALL;
 use quorate_commands::ttl::ScriptTtls;
 use quorate_commands::workspace::{REPLAY_MAX, REPLAY_SHORT, ReplayTime};
 use quorate_store::tables::Access;
-use quorate_txn::coordinator::{NextStep, Showing};
-use quorate_txn::protocol::{Claim, Granule, Share, Watched};
+use quorate_txn::coordinator::{LockedRead, NextStep};
+use quorate_txn::protocol::{LockKey, LockRequest, TxnPart, Watched};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// How often one call may ask for more keys in one attempt: each time it runs again from its beginning.
+/// The maximum number of times that one call may request more keys in one attempt. Each request
+/// restarts the call.
 const ROUNDS_MAX: u32 = 4096;
 
-/// After so many rounds guesses do not help: the call runs where it can wait for each key.
+/// The number of rounds after which speculation is abandoned. The call then moves to a thread that
+/// can block on each missing key.
 const GUESSING_ROUNDS_MAX: u32 = 16;
 
-/// How often one attempt has its keys shown anew. What a script draws by chance may lead it to other keys
-/// each time.
+/// The maximum number of times that one attempt rereads all its keys. A script that makes random
+/// choices may use different keys each time.
 const REFRESHES_MAX: u32 = 3;
 
-/// A guess that stretches values by more bytes is the last of its round.
+/// The number of bytes by which a speculative run may grow values. A run that exceeds this is the
+/// last of its round.
 const GUESSED_GROWTH_MAX: usize = 1 << 20;
 
-/// How a job goes about its calls.
+/// The options that control how a job runs its calls.
 #[derive(Clone, Copy, Debug)]
-pub struct JobManner {
-    /// They must commit together: they are those of a `MULTI`.
+pub struct JobMode {
+    /// Whether the calls belong to a `MULTI` and must commit together.
     pub is_atomic: bool,
-    /// Separate calls would all wait for the same locks or leader, so splitting them early gains nothing.
+    /// Whether separate calls would all wait for the same locks or leader, so that splitting them
+    /// early gains nothing.
     pub waits_together: bool,
-    /// Keys may be locked that turn out not to be needed.
+    /// Whether the job may speculate, and so lock keys that turn out to be unnecessary.
     pub may_guess: bool,
 }
 
-/// Calls, and how far they have come.
+/// A list of calls and their progress within a transaction.
 #[derive(Clone, Debug)]
 pub struct Job {
     calls: Arc<CallList>,
     attempt: Option<TxnId>,
-    manner: JobManner,
+    mode: JobMode,
     has_guessed: bool,
     refreshes: u32,
-    /// All keys were shown at once, when all were locked.
+    /// Whether all keys were reread together after the last lock was acquired.
     is_fresh: bool,
-    holdings: Holdings,
+    locked: LockedKeys,
     done: DoneCalls,
-    /// Calls that were stopped, with their errors. That stands in every attempt.
+    /// The errors of stopped calls, by call index. They persist across attempts.
     stopped: BTreeMap<usize, String>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct DoneCalls {
     answers: Replies,
-    answered: AnswerBytes,
+    answered: TxnReplyBytes,
     writes: BTreeMap<PartitionId, Batch>,
     written: usize,
     /// The tables that calls wrote to, other than the table in which each was called.
     other_tables: TableSet,
-    grown: Effort,
+    grown: TxnCost,
     replay: ReplayTime,
-    habits: Vec<Habit>,
+    undeclared: Vec<UndeclaredKeys>,
     ttls: ScriptTtls,
-    /// How often the next call has lacked something.
+    /// The number of times that the next call has needed missing keys.
     rounds: u32,
 }
 
-/// What a job needs next.
+/// The next step that a job needs its driver to perform.
 #[derive(Debug)]
-pub enum JobNeeds {
-    /// To commit these effects: all calls are done.
+pub enum JobStep {
+    /// Commit these effects. All calls are done.
     Commit(BTreeMap<PartitionId, Batch>),
-    /// To be shown these too.
-    Keys(BTreeMap<PartitionId, Share>),
-    /// To be shown all of its keys again, as of one moment.
+    /// Lock and read these additional keys.
+    Keys(BTreeMap<PartitionId, TxnPart>),
+    /// Reread all locked keys at a single timestamp.
     Refresh,
-    /// Another turn: some calls are done.
-    Turn,
-    /// More time than a turn has, for its next call.
-    Time,
-    /// To end without any effect.
+    /// Yield, then run the job again. Some calls are done and others remain.
+    Yield,
+    /// Run the next call on a dedicated thread, because it needs more than a worker thread's time
+    /// slice.
+    MoreTime,
+    /// Abort the transaction without any effect.
     Abort(Refusal),
 }
 
 impl Job {
-    /// A job of which nothing is locked yet.
-    pub fn new(calls: Arc<CallList>, manner: JobManner, evaluator: &Evaluator) -> Job {
+    /// Creates a job that holds no locks yet.
+    pub fn new(calls: Arc<CallList>, mode: JobMode, evaluator: &Evaluator) -> Job {
         let access = Job::access(&calls);
-        let holdings = Holdings::new(evaluator.hasher, access, evaluator.limits.written);
+        let locked = LockedKeys::new(evaluator.hasher, access, evaluator.limits.written);
         Job {
             calls,
             attempt: None,
-            manner,
+            mode,
             has_guessed: false,
             refreshes: 0,
             is_fresh: false,
-            holdings,
+            locked,
             done: DoneCalls::default(),
             stopped: BTreeMap::new(),
         }
     }
 
-    /// How these calls lock their keys.
+    /// Returns the lock mode for these calls: write if any call may write, and read otherwise.
     pub fn access(calls: &CallList) -> Access {
         let writes = calls.ops().heads().any(|head| head.code == CALL);
         if writes { Access::Write } else { Access::Read }
     }
 
-    /// Adds watched keys to what these calls lock at first. They are locked like all others: a lock is never
-    /// made stronger, and a script may come to write them.
+    /// Adds watched keys to the initial lock requests. They use the same lock mode as all other
+    /// keys, because locks are never upgraded and a script may write a watched key.
     pub fn watch(
         calls: &CallList,
         watched: Vec<(PartitionId, Watched)>,
-        shares: &mut BTreeMap<PartitionId, Share>,
+        shares: &mut BTreeMap<PartitionId, TxnPart>,
     ) {
         let access = Job::access(calls);
         for (partition, watched) in watched {
             let share = shares.entry(partition).or_default();
-            share
-                .claims
-                .push(Claim { granule: Granule::Key(watched.table, watched.key.clone()), access });
+            share.locks.push(LockRequest {
+                key: LockKey::Key(watched.table, watched.key.clone()),
+                access,
+            });
             share.watched.push(watched);
         }
     }
 
-    /// Takes what the transaction has locked. In another attempt all begins anew.
-    pub fn show(&mut self, attempt: TxnId, shown: Vec<Showing>) {
+    /// Adds keys that the transaction has locked and read. If `attempt` has changed, first discards
+    /// all progress.
+    pub fn on_locked(&mut self, attempt: TxnId, shown: Vec<LockedRead>) {
         if self.attempt.replace(attempt) != Some(attempt) {
-            self.holdings.clear();
+            self.locked.clear();
             self.done = DoneCalls::default();
             (self.refreshes, self.is_fresh) = (0, false);
         }
-        self.holdings.take_round(shown, self.manner.is_atomic && self.place() > 0);
+        self.locked.add_round(shown, self.mode.is_atomic && self.next_index() > 0);
     }
 
-    /// Completes the effects of [`JobNeeds::Commit`] at `mono`, a time of the monotonic clock: the TTLs
-    /// that the calls have set count from then.
+    /// Finalises the effects of [`JobStep::Commit`], so that the TTLs set by the calls count from
+    /// the monotonic time `mono`.
     pub fn seal(&mut self, mut writes: BTreeMap<PartitionId, Batch>, mono: u64) -> NextStep {
-        self.holdings.postpone(&self.done.ttls, mono, &mut writes);
-        // While there are copies, a change of the original has to copy the blocks that it touches.
-        self.holdings.clear();
+        self.locked.extend_ttls(&self.done.ttls, mono, &mut writes);
+        // Drop the copies now. While they share blocks with the originals, every write to an
+        // original has to copy the blocks that it touches.
+        self.locked.clear();
         NextStep::Commit(writes)
     }
 
-    /// Whether it has several calls, which need not commit together.
+    /// Returns whether the job has several calls that need not commit together.
     pub fn may_split(&self) -> bool {
-        !self.manner.is_atomic && self.calls.ops().len() > 1
+        !self.mode.is_atomic && self.calls.ops().len() > 1
     }
 
-    /// Returns whether it should be split after a short wait for locks or a leader.
+    /// Returns whether the job should be split after a short wait for locks or a leader.
     pub fn fails_fast(&self) -> bool {
-        self.may_split() && !self.manner.waits_together
+        self.may_split() && !self.mode.waits_together
     }
 
-    /// Whether it has asked for keys on a guess.
+    /// Returns whether the job has requested keys speculatively.
     pub fn has_guessed(&self) -> bool {
         self.has_guessed
     }
 
-    /// The place of the first call that is not done.
-    pub fn place(&self) -> usize {
+    /// Returns the index of the first call that is not done.
+    pub fn next_index(&self) -> usize {
         self.done.answers.len()
     }
 
-    /// That call.
+    /// Returns the first call that is not done.
     pub fn next_call(&self) -> Option<Op<'_>> {
-        (self.place() < self.calls.ops().len()).then(|| self.calls.ops().op(self.place()))
+        (self.next_index() < self.calls.ops().len()).then(|| self.calls.ops().op(self.next_index()))
     }
 
-    /// Gives that call an error for its reply.
+    /// Stops the next call, making `error` its reply.
     pub fn stop(&mut self, error: String) {
-        self.stopped.insert(self.place(), error);
+        self.stopped.insert(self.next_index(), error);
     }
 
-    /// Runs the calls that are not done; only the next one on a thread that can wait for keys, by `fetch`.
+    /// Runs the remaining calls, and returns the next step. A thread that can block on missing keys
+    /// passes `fetch`, in which case only the next call runs.
     pub fn run(
         &mut self,
         evaluator: &mut Evaluator,
-        around: &mut dyn Surroundings,
+        context: &mut dyn RunContext,
         mut fetch: Option<&mut KeyFetch<'_>>,
-    ) -> JobNeeds {
-        if (self.place(), self.done.rounds) == (0, 0) && self.starts_afresh() {
-            return JobNeeds::Refresh;
+    ) -> JobStep {
+        if (self.next_index(), self.done.rounds) == (0, 0) && self.reset_if_stale() {
+            return JobStep::Refresh;
         }
         let calls_max = if fetch.is_some() { 1 } else { usize::MAX };
-        let (calls, first) = (self.calls.clone(), self.place());
+        let (calls, first) = (self.calls.clone(), self.next_index());
         for index in (first..calls.ops().len()).take(calls_max) {
             let (op, out) = (calls.ops().op(index), &mut self.done.answers.bytes);
             let ran = match self.stopped.get(&index) {
@@ -204,41 +214,43 @@ impl Job {
                     Ok(())
                 }
                 None => {
-                    let on_lack = match (self.done.rounds >= GUESSING_ROUNDS_MAX, &mut fetch) {
-                        (true, None) => return JobNeeds::Time,
-                        (true, Some(fetch)) => OnLack::Fetch(fetch),
-                        (false, _) if self.manner.may_guess => OnLack::Guess,
-                        (false, _) => OnLack::End,
+                    let on_missing = match (self.done.rounds >= GUESSING_ROUNDS_MAX, &mut fetch) {
+                        (true, None) => return JobStep::MoreTime,
+                        (true, Some(fetch)) => OnMissingKey::Fetch(fetch),
+                        (false, _) if self.mode.may_guess => OnMissingKey::Speculate,
+                        (false, _) => OnMissingKey::Abort,
                     };
-                    let mut source = HeldSource(&mut self.holdings, on_lack);
-                    evaluator.run(&op, calls.text(index), &mut source, around, out)
+                    let mut source = LockedKeySource(&mut self.locked, on_missing);
+                    evaluator.run(&op, calls.text(index), &mut source, context, out)
                 }
             };
-            self.holdings.keep(&mut evaluator.workspace);
-            let is_guessing = self.holdings.is_guessing();
+            self.locked.store_writes(&mut evaluator.workspace);
+            let is_guessing = self.locked.is_guessing();
             let fits = is_guessing || ran.is_err() || self.end_call(&op, evaluator);
             let is_bulky = evaluator.workspace.grown() > GUESSED_GROWTH_MAX;
-            self.done.answers.retract();
+            self.done.answers.discard_partial();
             evaluator.workspace.clear();
             match ran {
-                _ if !fits => return JobNeeds::Abort(Refusal::TooMuch),
-                Ok(()) if !is_bulky && !around.is_late(is_guessing) => {}
-                Err(Unfinished::Late) if !is_guessing && index == first => return JobNeeds::Time,
-                // The transaction has all the keys that one may have.
-                Err(Unfinished::Lacks | Unfinished::Unknown) if !is_guessing => {
+                _ if !fits => return JobStep::Abort(Refusal::CostLimit),
+                Ok(()) if !is_bulky && !context.is_late(is_guessing) => {}
+                Err(RetryReason::TimedOut) if !is_guessing && index == first => {
+                    return JobStep::MoreTime;
+                }
+                // The transaction has reached the limit on its keys.
+                Err(RetryReason::MissingKeys | RetryReason::NotLoaded) if !is_guessing => {
                     if calls.ops().len() > 1 {
-                        return JobNeeds::Abort(Refusal::TooMuch);
+                        return JobStep::Abort(Refusal::CostLimit);
                     }
-                    self.stop(too_much(evaluator.limits.written));
+                    self.stop(size_limit_error(evaluator.limits.written));
                     break;
                 }
                 _ => break,
             }
         }
-        self.needs()
+        self.next_step()
     }
 
-    /// A call is done. Tells whether the transaction can carry it.
+    /// Records a call as done. Returns whether the transaction is still within its limits.
     fn end_call(&mut self, op: &Op<'_>, evaluator: &Evaluator) -> bool {
         let replay_max = if self.may_split() { REPLAY_SHORT } else { REPLAY_MAX };
         let (done, effects) = (&mut self.done, evaluator.workspace.effects());
@@ -248,57 +260,58 @@ impl Job {
                 done.other_tables.insert(effect.head.table);
             }
         }
-        done.written += effects.written_bytes();
+        done.written += effects.encoded_len();
         evaluator.workspace.record_ttls(&mut done.ttls);
         done.rounds = 0;
         let is_undeclared = |name: &[u8]| !ScriptCall::declared(op).any(|key| key == name);
-        let opened = self.holdings.take_opened().take(4 * HABIT_KEYS_MAX);
+        let opened = self.locked.take_opened().take(4 * PREDICTED_KEYS_MAX);
         let keys = opened.filter(|(table, name)| *table == op.head.table && is_undeclared(name));
-        done.habits.extend(Habit::of(op, keys.map(|(_, name)| name)));
+        done.undeclared.extend(UndeclaredKeys::of(op, keys.map(|(_, name)| name)));
         done.replay.join(evaluator.workspace.replay());
         done.answered.end(&mut done.answers).is_ok()
             && done.written <= evaluator.limits.written
             && done.grown.add(evaluator.workspace.grown()).is_ok()
-            && done.replay.beside_longest() <= replay_max
+            && done.replay.excluding_longest() <= replay_max
     }
 
-    /// Forgets all that was shown and done, if the keys are not of one moment. Tells whether it has.
-    fn starts_afresh(&mut self) -> bool {
-        let is_stale = self.holdings.is_stale(!self.done.ttls.is_empty());
+    /// Discards all keys and completed calls if the keys do not form a consistent snapshot. Returns
+    /// whether it did.
+    fn reset_if_stale(&mut self) -> bool {
+        let is_stale = self.locked.is_stale(!self.done.ttls.is_empty());
         if self.is_fresh || self.refreshes >= REFRESHES_MAX || !is_stale {
             return false;
         }
-        self.holdings.clear();
+        self.locked.clear();
         (self.done, self.is_fresh) = (DoneCalls::default(), true);
         self.refreshes += 1;
         true
     }
 
-    fn needs(&mut self) -> JobNeeds {
-        if self.holdings.is_guessing() {
+    fn next_step(&mut self) -> JobStep {
+        if self.locked.is_guessing() {
             self.done.rounds += 1;
-            (self.is_fresh, self.has_guessed) = (false, self.manner.may_guess);
+            (self.is_fresh, self.has_guessed) = (false, self.mode.may_guess);
             if self.done.rounds >= ROUNDS_MAX {
                 self.stop(format!(
                     "ERR the script has found keys that it does not declare {ROUNDS_MAX} times, one \
                      after the other: it had no effect"
                 ));
             }
-            return JobNeeds::Keys(self.holdings.take_lacks());
+            return JobStep::Keys(self.locked.take_missing());
         }
         if self.next_call().is_some() {
-            return JobNeeds::Turn;
+            return JobStep::Yield;
         }
-        if self.starts_afresh() {
-            return JobNeeds::Refresh;
+        if self.reset_if_stale() {
+            return JobStep::Refresh;
         }
-        JobNeeds::Commit(std::mem::take(&mut self.done.writes))
+        JobStep::Commit(std::mem::take(&mut self.done.writes))
     }
 
     /// Returns the results of the committed calls, and the keys that they used but did not declare.
-    pub fn finish(self) -> (CallResults, Vec<Habit>) {
-        let DoneCalls { answers, other_tables, habits, .. } = self.done;
-        (CallResults { answers, other_tables }, habits)
+    pub fn finish(self) -> (CallResults, Vec<UndeclaredKeys>) {
+        let DoneCalls { answers, other_tables, undeclared, .. } = self.done;
+        (CallResults { answers, other_tables }, undeclared)
     }
 }
 

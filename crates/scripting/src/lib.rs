@@ -1,26 +1,69 @@
-//! Scripts as one step over any keys.
+//! Atomic execution of Lua scripts over keys on any node.
 //!
-//! A script never changes a table. It runs on copies of its keys ([`Workspace`]), and what it has done is
-//! committed afterwards. So a run can be given up at any moment, and repeated with the same time and the same
-//! random numbers. There are two ways:
+//! A Redis script is atomic, and may use keys that it does not declare. In a cluster, those keys
+//! can be on several nodes and only become known while the script runs.
 //!
-//! - **In place** ([`in_place`]): a Bucket leads all keys that the script touches. No lock is taken.
-//! - **Under locks** ([`job`]): an interactive transaction locks the declared keys. A key that the script
-//!   lacks is locked too, and the script runs again. Calls that share keys commit together ([`convoys`]).
+//! This crate solves that by never letting a script modify a table directly. The script runs on
+//! copies of its keys in a [`Workspace`], and its *effects*, the writes that it made, are committed
+//! afterwards. A run can therefore be aborted at any point and retried with the same time and
+//! random seed. Replicas apply the effects and never run Lua.
 //!
-//! An arbiter gives a run some milliseconds. A longer one is repeated under locks, on a thread of its own.
+//! A *call* is one `EVAL`, `EVALSHA` or `FCALL`. A *run* is one execution of a call. A call takes
+//! one of two paths:
+//!
+//! ```text
+//! call -> route -+-> in place -------------------------> commit
+//!                |      | key unavailable, or too slow
+//!                |      v
+//!                +-> lock keys -> run -> none missing -> commit
+//!                       ^          |
+//!                       +----------+ missing keys
+//! ```
+//!
+//! - **In place** ([`in_place`]): one Bucket leads all keys that the script uses, and runs it
+//!   without locks.
+//! - **Under locks** ([`job`]): an interactive transaction locks the declared keys. If the script
+//!   uses other keys, they are locked too and the script runs again. Calls that share keys commit
+//!   as one batch ([`batching`]).
+//!
+//! A worker thread gives a run a few milliseconds. A longer run is retried under locks on a
+//! dedicated thread.
+//!
+//! # Example
+//!
+//! A script declares `queue:id`, increments it to 18, and writes `job:18`, which is on another
+//! node.
+//!
+//! 1. The transaction locks and reads `queue:id`.
+//! 2. The first run finds `job:18` missing. It continues speculatively, as if the key were empty,
+//!    to discover any other missing keys. Its writes are discarded.
+//! 3. The transaction locks and reads `job:18`, while still holding the first lock.
+//! 4. The second run has all its keys, and its effects are committed.
+//!
+//! # Modules
+//!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | [`call`] | Encoding of calls and their results. |
+//! | [`route`] | The choice between the two paths. |
+//! | `in_place` | Execution inside a Bucket. |
+//! | [`job`], `locked_keys` | Execution under locks, and the locked keys. |
+//! | [`batching`] | Group commit and key prediction. |
+//! | `host` | The implementation of `redis.call`. |
+//! | [`cache`], [`libraries`] | Cached scripts and function libraries. |
+//!
 //! `docs/scripts.md` follows a call step by step.
 
 #![forbid(unsafe_code)]
 
+pub mod batching;
 pub mod cache;
 pub mod call;
-pub mod convoys;
-mod holdings;
 mod host;
 mod in_place;
 pub mod job;
 pub mod libraries;
+mod locked_keys;
 pub mod route;
 
 use self::call::{CallKind, ScriptCall};
@@ -29,9 +72,9 @@ use quorate_acl::rights::Rights;
 use quorate_acl::user::{DEFAULT, User};
 use quorate_batch::Op;
 use quorate_batch::source::KeySource;
-use quorate_cluster::slots::Atlas;
+use quorate_cluster::slots::SlotMap;
 use quorate_commands::argv::{Argv, ArgvBuf};
-use quorate_commands::plan::Placing;
+use quorate_commands::plan::RoutingContext;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::Spec;
 use quorate_commands::workspace::{SCRIPT_KEYS_MAX, Workspace};
@@ -43,128 +86,143 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The longest script or library: it is compiled in one turn of an arbiter.
+/// The maximum size of a script or library. It is limited because compilation blocks a worker
+/// thread.
 pub(crate) const SOURCE_BYTES_MAX: usize = 1 << 20;
 
-/// The rights of so many users are kept as they were read.
+/// The maximum number of users whose parsed permissions are cached.
 const CALLERS_MAX: usize = 256;
 
-const TOO_DEAR: &[u8] =
+const WRITES_TOO_SLOW: &[u8] =
     b"ERR the script's writes would keep every replica busy for seconds: it had no effect";
 
-/// What a run needs of the thread that it is on.
-pub trait Surroundings {
-    /// Whether the run has had its time. `is_guessing`: it only goes on to learn which keys it needs.
+/// The services that a run needs from the thread that executes it.
+pub trait RunContext {
+    /// Returns whether the run has used up its time. `is_speculative` means that the run is
+    /// speculative, and continues only to discover which keys it needs.
     fn is_late(&mut self, is_guessing: bool) -> bool;
 
-    /// For how long the thread has worked on scripts, since some moment before the run.
+    /// Returns the time that the thread has spent on scripts, measured from an arbitrary point
+    /// before the run.
     fn elapsed(&self) -> Duration;
 
-    /// Answers a command that is about the node and not about keys. `PUBLISH` only counts the subscribers.
-    fn answer(&mut self, spec: &'static Spec, argv: Argv<'_>, reply: &mut Reply<'_>);
+    /// Executes a command that concerns the node rather than keys. `PUBLISH` only counts the
+    /// subscribers.
+    fn execute_node_command(&mut self, spec: &'static Spec, argv: Argv<'_>, reply: &mut Reply<'_>);
 }
 
-/// What scripts may take, in bytes.
+/// The resource limits for scripts, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct ScriptLimits {
-    /// Lua's memory.
+    /// The maximum Lua memory of a run.
     pub memory: usize,
-    /// What one step writes.
+    /// The maximum size of the writes of one call or transaction.
     pub written: usize,
-    /// The longest key.
+    /// The maximum length of a key.
     pub key: usize,
-    /// The longest argument of a command.
+    /// The maximum length of a command argument.
     pub value: usize,
 }
 
-/// Why a run was given up, to be repeated elsewhere or later.
+/// The reason that a run was aborted and must be retried elsewhere or later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Unfinished {
-    /// Its source of keys lacks something.
-    Lacks,
-    /// It has had its time.
-    Late,
-    /// The script is not compiled here, and its text was not sent along.
-    Unknown,
+enum RetryReason {
+    /// The key source is missing a key or partition that the script needs.
+    MissingKeys,
+    /// The run used up its time.
+    TimedOut,
+    /// The script is not compiled on this thread, and the call did not include its source.
+    NotLoaded,
 }
 
-/// What runs scripts on one thread.
+/// The per-thread executor of scripts.
 #[derive(Debug)]
 pub struct Evaluator {
     interpreter: Interpreter,
     workspace: Workspace,
-    atlas: Atlas,
+    slot_map: SlotMap,
     hasher: KeyHasher,
     limits: ScriptLimits,
-    /// Recycled: the command under way.
-    words: ArgvBuf,
-    /// The rights of recent callers, by their rules.
+    /// A reused buffer for the arguments of the current command.
+    argv_buffer: ArgvBuf,
+    /// The parsed permissions of recent callers, keyed by their ACL rules.
     callers: BTreeMap<Vec<u8>, Arc<Rights>>,
 }
 
 impl Evaluator {
-    /// One for a cluster whose keys lie so. Lua begins with the first script.
+    /// Creates an evaluator for a cluster with the given slot map. The Lua state is created when
+    /// the first script is loaded.
     ///
-    /// `lua_seed` keys Lua's hash. It must be random, and the same for all threads of a node, so that a
-    /// repeated run iterates over tables in the same order.
-    pub fn new(atlas: Atlas, hasher: KeyHasher, limits: ScriptLimits, lua_seed: u64) -> Evaluator {
+    /// `lua_seed` keys Lua's hash. It must be random, and the same for all threads of a node, so
+    /// that a retried run iterates over tables in the same order.
+    pub fn new(
+        slot_map: SlotMap,
+        hasher: KeyHasher,
+        limits: ScriptLimits,
+        lua_seed: u64,
+    ) -> Evaluator {
         let interpreter = Interpreter::new(limits.memory, lua_seed);
         let workspace = Workspace::new(hasher, limits.written);
-        let (words, callers) = Default::default();
-        Evaluator { interpreter, workspace, atlas, hasher, limits, words, callers }
+        let (argv_buffer, callers) = Default::default();
+        Evaluator { interpreter, workspace, slot_map, hasher, limits, argv_buffer, callers }
     }
 
-    /// Says up to where collections are small.
+    /// Sets the size thresholds up to which collections use their compact encoding.
     pub fn set_thresholds(&mut self, thresholds: Thresholds) {
         self.workspace.set_thresholds(thresholds);
     }
 
-    /// Compiles a script before that `is_late`.
+    /// Compiles a script, aborting once `is_late` returns true.
     ///
     /// # Errors
-    /// What its client is told.
+    /// Returns the error reply for the client.
     pub fn compile(
         &mut self,
         sha: Sha,
         source: &[u8],
         is_late: &dyn Fn() -> bool,
     ) -> Result<ScriptFlags, Vec<u8>> {
-        self.interpreter.load_script(sha, admitted(source)?, is_late)
+        self.interpreter.load_script(sha, check_source_size(source)?, is_late)
     }
 
-    /// Compiles a library, and has it register its functions before that `is_late`.
+    /// Compiles a library and lists the functions that it registers, aborting once `is_late`
+    /// returns true.
     ///
     /// # Errors
-    /// What its client is told.
+    /// Returns the error reply for the client.
     pub(crate) fn compile_library(
         &mut self,
         sha: Sha,
         source: &[u8],
         is_late: &dyn Fn() -> bool,
     ) -> Result<LibraryInfo, Vec<u8>> {
-        self.interpreter.load_library(sha, admitted(source)?, is_late)
+        self.interpreter.load_library(sha, check_source_size(source)?, is_late)
     }
 
-    /// Runs a call and appends its answer ([`call::CallAnswer`]). The workspace has what it did, until it is
-    /// cleared. `text` is compiled if need be, and if it is that of the script.
+    /// Runs a call and appends its result ([`call::CallResult`]). The call's effects stay in the
+    /// workspace until the workspace is cleared.
+    ///
+    /// If the script is not compiled yet, compiles `text`, provided that its digest matches the
+    /// call.
     fn run(
         &mut self,
         op: &Op<'_>,
         text: &[u8],
         source: &mut dyn KeySource,
-        around: &mut dyn Surroundings,
+        context: &mut dyn RunContext,
         out: &mut Vec<u8>,
-    ) -> Result<(), Unfinished> {
+    ) -> Result<(), RetryReason> {
         let Some(call) = ScriptCall::read(op) else { return self.fail(b"ERR a damaged call", out) };
-        if call.needs_memory() && source.room() == 0 {
+        if call.needs_memory() && source.memory_budget() == 0 {
             return self.fail(host::NO_MEMORY.as_bytes(), out);
         }
         let rights = Some(ScriptCall::restrictions(op))
             .filter(|rules| !rules.is_empty())
             .map(|rules| self.rights(rules));
-        let Evaluator { interpreter, workspace, atlas, hasher, limits, words, .. } = self;
+        let Evaluator { interpreter, workspace, slot_map, hasher, limits, argv_buffer, .. } = self;
         let (table, resp3, begun) = (op.head.table, op.head.resp3, out.len());
-        let place = Placing { atlas, hasher: *hasher, table, resp3, key_bytes_max: limits.key };
+        let place =
+            RoutingContext { slot_map, hasher: *hasher, table, resp3, key_bytes_max: limits.key };
         workspace.begin(call.seed, call.flags.has(ScriptFlags::ALLOW_OOM));
         if call.flags.has(call::REPORTS_CHANGES) {
             workspace.record_changes();
@@ -175,16 +233,16 @@ impl Evaluator {
             place,
             *limits,
             source,
-            around,
-            words,
+            context,
+            argv_buffer,
         );
-        let all: SmallVec<[&[u8]; 16]> = ScriptCall::words(op).iter().collect();
+        let all: SmallVec<[&[u8]; 16]> = ScriptCall::arguments(op).iter().collect();
         let (keys, args) = all.split_at(call.keys);
         let function = (call.kind == CallKind::Function).then(|| ScriptCall::function(op));
-        let asked = Invocation { sha: call.sha, function, keys, args, resp3, seed: call.seed };
+        let invocation = Invocation { sha: call.sha, function, keys, args, resp3, seed: call.seed };
         let mut ran = match call.kind {
             CallKind::Command => host.command(&all, resp3, out).map_err(|_| Interrupted::Stopped),
-            CallKind::Script | CallKind::Function => interpreter.run(&asked, &mut host, out),
+            CallKind::Script | CallKind::Function => interpreter.run(&invocation, &mut host, out),
         };
         if ran == Err(Interrupted::NotLoaded) && Sha::of(text) == call.sha {
             let compiled = match function {
@@ -194,37 +252,37 @@ impl Evaluator {
             if let Err(error) = compiled {
                 return self.fail(&error, out);
             }
-            ran = interpreter.run(&asked, &mut host, out);
+            ran = interpreter.run(&invocation, &mut host, out);
         }
-        let (unfinished, mut notices) = host.end();
-        if ran.is_ok() && !source.is_guessing() && !workspace.condense(&place) {
+        let (unfinished, mut notices) = host.finish();
+        if ran.is_ok() && !source.is_speculative() && !workspace.condense(&place) {
             out.truncate(begun);
             workspace.clear();
-            return self.fail(TOO_DEAR, out);
+            return self.fail(WRITES_TOO_SLOW, out);
         }
         let Err(interrupted) = ran else {
             for key in self.workspace.changes_made() {
                 call::Notice::Changed(key).write(&mut notices);
             }
-            call::enclose(&notices, out, begun);
+            call::prepend_notices(&notices, out, begun);
             return Ok(());
         };
         out.truncate(begun);
         self.workspace.clear();
         let ScriptLimits { memory, written, .. } = self.limits;
         let error = match (interrupted, unfinished) {
-            (Interrupted::NotLoaded, _) => return Err(Unfinished::Unknown),
+            (Interrupted::NotLoaded, _) => return Err(RetryReason::NotLoaded),
             (_, Some(unfinished)) => return Err(unfinished),
             (Interrupted::OutOfMemory, None) => format!(
                 "ERR the script needs more than {memory} bytes of memory (limits.script_memory): it had \
                  no effect"
             ),
-            (Interrupted::Stopped, None) => too_much(written),
+            (Interrupted::Stopped, None) => size_limit_error(written),
         };
         self.fail(error.as_bytes(), out)
     }
 
-    /// The rights that rules give. Rules that cannot be read give none.
+    /// Returns the permissions that `rules` grant. Rules that fail to parse grant nothing.
     fn rights(&mut self, rules: &[u8]) -> Arc<Rights> {
         if let Some(known) = self.callers.get(rules) {
             return known.clone();
@@ -237,21 +295,21 @@ impl Evaluator {
         self.callers.entry(rules.to_vec()).or_insert(Arc::new(rights)).clone()
     }
 
-    /// Answers a call that has had no effect.
-    fn fail(&mut self, error: &[u8], out: &mut Vec<u8>) -> Result<(), Unfinished> {
+    /// Appends the error reply for a call that had no effect.
+    fn fail(&mut self, error: &[u8], out: &mut Vec<u8>) -> Result<(), RetryReason> {
         Reply::new(out, false).error_bytes(error);
         Ok(())
     }
 }
 
-fn too_much(written: usize) -> String {
+fn size_limit_error(written: usize) -> String {
     format!(
         "ERR the script touches more than {SCRIPT_KEYS_MAX} keys, or writes more than {written} bytes \
          (limits.transaction): it had no effect"
     )
 }
 
-fn admitted(source: &[u8]) -> Result<&[u8], Vec<u8>> {
+fn check_source_size(source: &[u8]) -> Result<&[u8], Vec<u8>> {
     match source.len() > SOURCE_BYTES_MAX {
         true => Err(format!("ERR a script has {SOURCE_BYTES_MAX} bytes at most").into_bytes()),
         false => Ok(source),

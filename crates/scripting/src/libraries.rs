@@ -1,4 +1,4 @@
-//! The libraries of functions, and what `FUNCTION` does to them and tells of them.
+//! Function libraries, and the `FUNCTION` subcommands that modify and describe them.
 
 use super::Evaluator;
 use super::cache::Program;
@@ -11,14 +11,16 @@ use quorate_store::glob;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Bytes of all libraries together, and their functions: each change writes all of them.
+/// The limits on the total size and function count of all libraries. Every change rewrites all
+/// libraries.
 pub const LIBRARIES_BYTES_MAX: usize = 16 << 20;
 const FUNCTIONS_MAX: usize = 1 << 14;
 
-/// Bytes of the names and descriptions of one library. Its code may make them of any length.
+/// The maximum total size of one library's function names and descriptions. The library's code
+/// generates them, so the source size does not bound them.
 const DESCRIBED_BYTES_MAX: usize = 64 << 10;
 
-/// A library that was compiled.
+/// A compiled library.
 #[derive(Clone, Debug)]
 pub struct Library {
     sha: Sha,
@@ -26,30 +28,30 @@ pub struct Library {
     info: Arc<LibraryInfo>,
 }
 
-/// Libraries whose functions have names of their own.
+/// A set of libraries in which all function names are unique.
 #[derive(Clone, Debug, Default)]
 pub struct Libraries {
     libraries: BTreeMap<Vec<u8>, Library>,
-    /// By name in small letters.
+    /// The functions, by lower-case name.
     functions: BTreeMap<Vec<u8>, Program>,
 }
 
-/// What a command does to the libraries.
+/// A requested change to the set of libraries.
 #[derive(Debug, Default)]
 pub struct LibraryChange {
-    /// The texts of libraries that are added.
+    /// The sources of the libraries to add.
     pub added: Vec<Vec<u8>>,
     replaces: bool,
     deleted: Option<Vec<u8>>,
-    /// Whether all others are taken away.
+    /// Whether all existing libraries are removed first.
     pub flushes: bool,
 }
 
 impl LibraryChange {
-    /// What `FUNCTION LOAD`, `DELETE`, `FLUSH` or `RESTORE` asks for.
+    /// Parses `FUNCTION LOAD`, `DELETE`, `FLUSH` or `RESTORE`.
     ///
     /// # Errors
-    /// What its client is told.
+    /// Returns the error reply for the client.
     pub fn read(command: ScriptCommand, argv: Argv<'_>) -> Result<LibraryChange, Vec<u8>> {
         let mut change = LibraryChange::default();
         match command {
@@ -76,10 +78,11 @@ impl LibraryChange {
         Ok(change)
     }
 
-    /// The libraries after the change, where `added` are its texts, compiled.
+    /// Returns the libraries after the change. `added` holds the compiled form of the sources that
+    /// the change adds.
     ///
     /// # Errors
-    /// What its client is told. Nothing changes then.
+    /// Returns the error reply for the client. Nothing is changed.
     pub fn apply(&self, before: &Libraries, added: &[Library]) -> Result<Libraries, Vec<u8>> {
         let mut kept = if self.flushes { BTreeMap::new() } else { before.libraries.clone() };
         if let Some(name) = &self.deleted {
@@ -96,7 +99,7 @@ const WRONG_POLICY: &str =
     "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.";
 
 impl Library {
-    /// Its name.
+    /// Returns the library's name.
     pub fn name(&self) -> &[u8] {
         &self.info.name
     }
@@ -108,10 +111,10 @@ impl Library {
 }
 
 impl Libraries {
-    /// These libraries together.
+    /// Builds a set from `libraries`.
     ///
     /// # Errors
-    /// When a name is given twice, or they are too many.
+    /// Fails if a library or function name is duplicated, or if the set exceeds its limits.
     pub fn of<'a>(libraries: impl Iterator<Item = &'a Library>) -> Result<Libraries, Vec<u8>> {
         let (mut all, mut bytes) = (Libraries::default(), 0);
         for library in libraries {
@@ -135,10 +138,10 @@ impl Libraries {
         Ok(all)
     }
 
-    /// The library of this text. It is compiled unless it is one of these.
+    /// Compiles `text`, or returns the library in this set that has the same source.
     ///
     /// # Errors
-    /// What is wrong with it, for a client.
+    /// Returns the error reply for the client.
     pub fn compile(
         &self,
         text: &[u8],
@@ -161,17 +164,17 @@ impl Libraries {
         Ok(library)
     }
 
-    /// The function of this name, in letters of any size.
+    /// Looks up a function by name, ignoring case.
     pub fn function(&self, name: &[u8]) -> Option<&Program> {
         self.functions.get(name).or_else(|| self.functions.get(&name.to_ascii_lowercase()))
     }
 
-    /// All of them, as `FUNCTION DUMP` has them.
+    /// Serialises all libraries in the `FUNCTION DUMP` format.
     pub fn dump(&self) -> Vec<u8> {
         dump::write_libraries(self.libraries.values().map(|library| &library.text[..]))
     }
 
-    /// Answers `FUNCTION LIST`.
+    /// Appends the reply to `FUNCTION LIST`.
     pub fn list(&self, argv: Argv<'_>, reply: &mut Reply<'_>) {
         let (mut words, mut with_code, mut pattern) = (argv.from(2), false, None);
         while let Some(word) = words.next() {
@@ -196,7 +199,7 @@ impl Libraries {
         listed.iter().for_each(|library| describe(library, with_code, reply));
     }
 
-    /// Appends what `FUNCTION STATS` tells of the engines.
+    /// Appends the `engines` section of `FUNCTION STATS`.
     pub fn count(&self, reply: &mut Reply<'_>) {
         reply.map(1);
         reply.bulk(b"LUA");

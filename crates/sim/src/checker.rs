@@ -1,12 +1,14 @@
-//! Looks on from outside: whether all is at rest, whole, alike, and in an order.
+//! Checks a finished run from outside: the cluster is quiescent, the replicas agree, and the
+//! transactions are atomic and serialisable.
 //!
-//! Each list gives an order of the requests that appended, each reply places its request between
-//! two of them, and a request that ended before another began comes before it. A cycle in that
-//! order is a violation of strict serialisability, as in Elle (Kingsbury and Alvaro 2020).
+//! The checker builds a dependency graph from three sources. Each key's list orders the requests
+//! that appended to it. Each reply places its request between two appends. A request that finished
+//! before another began precedes it. A cycle in this graph violates strict serialisability, as in
+//! Elle (Kingsbury and Alvaro 2020).
 
 use super::clients::{Outcome, Request};
 use super::disk::Disk;
-use super::world::{DATA, KEYS, Kind, World, partition_of};
+use super::world::{DATA, KEYS, World, WorldKind, partition_of};
 use quorate_base::ids::PartitionId;
 use quorate_partition::Partition;
 use quorate_partition::bucket::Bucket;
@@ -15,19 +17,19 @@ use quorate_txn::lock_queue::LockQueue;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 impl World {
-    pub(super) fn is_at_rest(&self) -> bool {
+    pub(super) fn is_quiescent(&self) -> bool {
         self.queues.values().all(VecDeque::is_empty)
             && self.requests.iter().all(|request| request.outcome != Outcome::Open)
-            && self.buckets.iter().flatten().all(Bucket::is_at_rest)
+            && self.buckets.iter().flatten().all(Bucket::is_idle)
             && self.locks.iter().all(LockQueue::is_empty)
             && self.coordinators.iter().all(|coordinator| coordinator.active() == 0)
-            && self.disks.iter().all(Disk::is_at_rest)
+            && self.disks.iter().all(Disk::is_quiescent)
             && self.stopped.is_none()
-            && (0..self.placed).all(|id| self.is_even(PartitionId(id)))
+            && (0..self.placed).all(|id| self.is_converged(PartitionId(id)))
     }
 
-    /// All replicas of a partition have applied the same, and one leads.
-    fn is_even(&self, id: PartitionId) -> bool {
+    /// Returns whether the partition has a leader and all its replicas have the same applied index.
+    fn is_converged(&self, id: PartitionId) -> bool {
         let replicas = || self.buckets.iter().flatten().filter_map(|bucket| bucket.partition(id));
         let applied: BTreeSet<u64> = replicas()
             .filter_map(|partition| partition.journal())
@@ -36,19 +38,20 @@ impl World {
         applied.len() <= 1 && replicas().any(Partition::is_led_here)
     }
 
-    pub(super) fn unrest(&self) -> String {
+    pub(super) fn describe_pending(&self) -> String {
         let open = self.requests.iter().filter(|request| request.outcome == Outcome::Open).count();
-        let mut told = format!("not at rest: {open} requests open");
+        let mut report = format!("not at rest: {open} requests open");
         for partition in self.buckets.iter().flatten().flat_map(Bucket::partitions) {
-            if !partition.is_at_rest() {
-                told += &format!("\n{partition:?}");
+            if !partition.is_idle() {
+                report += &format!("\n{partition:?}");
             }
         }
-        told += &format!("\n{:?}", self.locks.iter().filter(|l| !l.is_empty()).collect::<Vec<_>>());
-        told
+        report +=
+            &format!("\n{:?}", self.locks.iter().filter(|l| !l.is_empty()).collect::<Vec<_>>());
+        report
     }
 
-    /// What a key holds in the end, at a node.
+    /// Returns a key's list on one node.
     fn list_at(&mut self, node: usize, key: usize) -> Vec<u32> {
         let id = partition_of(key);
         let mut buckets = self.buckets[node].iter_mut();
@@ -67,17 +70,17 @@ impl World {
 
     pub(super) fn check(&mut self) -> Result<(), String> {
         let lists: Vec<Vec<u32>> = (0..KEYS).map(|key| self.final_list(key)).collect();
-        if let Some(strange) = self.strange.take() {
+        if let Some(strange) = self.violation.take() {
             return Err(strange);
         }
-        self.check_alike()?;
-        self.check_whole(&lists)?;
+        self.check_replicas_agree()?;
+        self.check_atomicity(&lists)?;
         self.check_conclusive(&lists)?;
-        if self.kind == Kind::Lossy { Ok(()) } else { self.check_order(&lists) }
+        if self.kind == WorldKind::Lossy { Ok(()) } else { self.check_order(&lists) }
     }
 
-    /// All replicas hold the same.
-    fn check_alike(&mut self) -> Result<(), String> {
+    /// Checks that all replicas hold the same lists.
+    fn check_replicas_agree(&mut self) -> Result<(), String> {
         let kind = self.kind;
         for key in (0..KEYS).filter(|key| kind.is_replicated(partition_of(*key))) {
             let lists: Vec<Vec<u32>> = (0..DATA).map(|node| self.list_at(node, key)).collect();
@@ -88,30 +91,31 @@ impl World {
         Ok(())
     }
 
-    /// Whether all that was acknowledged of a key is to be there. A node that lost its memory says
-    /// nothing about what it held.
-    fn is_kept(&self, key: usize) -> bool {
+    /// Returns whether all acknowledged writes to a key must have survived. There is no such
+    /// guarantee for an unreplicated partition whose node crashed.
+    fn must_survive(&self, key: usize) -> bool {
         let id = partition_of(key);
         self.kind.is_replicated(id) || !self.lost.contains(&(id.index() % DATA))
     }
 
-    /// Whether the decision on a request may have been in the memory of lost nodes only. Without
-    /// copies, its primary and its Coordinator alone know it until they have told another
-    /// participant. They may be one node or two, lost before that.
-    fn may_be_taken_along(&self, request: &Request) -> bool {
+    /// Returns whether a request's commit decision may have been lost in crashes. Without
+    /// replication, only the primary and the Coordinator know the decision until they notify
+    /// another participant. Both may crash before that, whether they are on one node or two.
+    fn decision_may_be_lost(&self, request: &Request) -> bool {
         let ids = || request.keys.iter().map(|key| partition_of(*key));
-        self.deaths[request.node] > 0
+        self.crashes[request.node] > 0
             && ids().any(|id| self.lost.contains(&(id.index() % DATA)))
             && !ids().any(|id| self.kind.is_replicated(id))
     }
 
-    /// Every append is in all of its lists or in none, as its client was told.
-    fn check_whole(&self, lists: &[Vec<u32>]) -> Result<(), String> {
+    /// Checks that every append is in all of its lists or in none, consistently with its client's
+    /// reply.
+    fn check_atomicity(&self, lists: &[Vec<u32>]) -> Result<(), String> {
         for request in self.requests.iter().filter(|request| request.code != READ) {
             let reads_first = matches!(request.code, READ_AND_APPEND | APPEND_REST_IF_EVEN);
             let first = usize::from(reads_first);
             let written = request.keys.iter().skip(first);
-            let keys: Vec<usize> = written.copied().filter(|key| self.is_kept(*key)).collect();
+            let keys: Vec<usize> = written.copied().filter(|key| self.must_survive(*key)).collect();
             let times = |key: &usize| lists[*key].iter().filter(|tag| **tag == request.tag).count();
             let counts: Vec<usize> = keys.iter().map(times).collect();
             if counts.iter().any(|count| *count > 1) {
@@ -123,7 +127,7 @@ impl World {
             let Some(&applied) = counts.first() else { continue };
             let claimed = request.seen.values().any(|list| list.last() == Some(&request.tag));
             match request.outcome {
-                Outcome::Done if applied == 0 && claimed && !self.may_be_taken_along(request) => {
+                Outcome::Done if applied == 0 && claimed && !self.decision_may_be_lost(request) => {
                     return Err(format!("acknowledged and lost: {request:?}"));
                 }
                 Outcome::Done if applied == 1 && !claimed => {
@@ -138,9 +142,10 @@ impl World {
         Ok(())
     }
 
-    /// A transaction whose outcome was called unknown is seen by every later request, or by none.
+    /// Checks that a transaction with an unknown outcome is visible to every later request or to
+    /// none.
     fn check_conclusive(&self, lists: &[Vec<u32>]) -> Result<(), String> {
-        for unknown in self.requests.iter().filter(|request| request.is_given_up) {
+        for unknown in self.requests.iter().filter(|request| request.reported_unknown) {
             let misses = |(key, seen): (&usize, &Vec<u32>)| {
                 lists[*key].contains(&unknown.tag) && !seen.contains(&unknown.tag)
             };
@@ -152,7 +157,7 @@ impl World {
         Ok(())
     }
 
-    /// The order that the lists and real time give has no cycle.
+    /// Checks that the order given by the lists and by real time has no cycle.
     fn check_order(&self, lists: &[Vec<u32>]) -> Result<(), String> {
         let mut after: BTreeMap<u32, BTreeSet<u32>> = BTreeMap::new();
         let mut edge = |one: u32, other: u32| {
@@ -160,20 +165,21 @@ impl World {
                 after.entry(one).or_default().insert(other);
             }
         };
-        for list in (0..KEYS).filter(|key| self.is_kept(*key)).map(|key| &lists[key]) {
+        for list in (0..KEYS).filter(|key| self.must_survive(*key)).map(|key| &lists[key]) {
             list.windows(2).for_each(|pair| edge(pair[0], pair[1]));
         }
-        // What was lost has no place in the order; whether it may be is known from `check_whole`.
+        // Leave lost transactions out of the order. `check_atomicity` has verified that their loss was
+        // allowed.
         let is_lost = |request: &Request| {
-            self.may_be_taken_along(request)
+            self.decision_may_be_lost(request)
                 && request.seen.iter().any(|(key, seen)| {
                     let own = seen.last() == Some(&request.tag);
-                    own && self.is_kept(*key) && !lists[*key].contains(&request.tag)
+                    own && self.must_survive(*key) && !lists[*key].contains(&request.tag)
                 })
         };
         let done = || self.requests.iter().filter(|r| r.outcome == Outcome::Done && !is_lost(r));
         for request in done() {
-            for (&key, seen) in request.seen.iter().filter(|(key, _)| self.is_kept(**key)) {
+            for (&key, seen) in request.seen.iter().filter(|(key, _)| self.must_survive(**key)) {
                 if !lists[key].starts_with(seen) {
                     return Err(format!("saw what never was: {request:?} of {:?}", lists[key]));
                 }
@@ -188,15 +194,16 @@ impl World {
                 edge(request.tag, later.tag);
             }
         }
-        // To a client its commands on a key take effect as it has sent them.
+        // Pipelined commands on the same key must take effect in the order in which they were sent.
         for pipeline in &self.pipelines {
             let asked = pipeline.requests.iter().map(|request| &self.requests[*request]);
             let asked: Vec<&Request> =
                 asked.filter(|r| r.outcome == Outcome::Done && !is_lost(r)).collect();
             for (index, one) in asked.iter().enumerate() {
                 for later in &asked[index + 1..] {
-                    let is_kept = |key: &usize| later.keys.contains(key) && self.is_kept(*key);
-                    if one.keys.iter().any(is_kept) {
+                    let must_survive =
+                        |key: &usize| later.keys.contains(key) && self.must_survive(*key);
+                    if one.keys.iter().any(must_survive) {
                         edge(one.tag, later.tag);
                     }
                 }

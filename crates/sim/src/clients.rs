@@ -1,23 +1,23 @@
-//! Clients: what they ask for, and what they are told.
+//! Simulated clients, which send requests and record the replies.
 
 use super::network::{Actor, Message};
-use super::pipelines::Asker;
+use super::pipelines::SimRequester;
 use super::world::{DATA, World, partition_of};
 use quorate_base::ids::{PartitionId, TableIndex, TxnId};
 use quorate_batch::{Batch, OpCode, Replies};
 use quorate_store::tables::Access;
 use quorate_store::value::ValueBuf;
 use quorate_testkit::lists::{
-    APPEND, APPEND_ALONE, APPEND_AS_ONE, APPEND_IF_EVEN, APPEND_IN_TXN, APPEND_REST_IF_EVEN,
-    APPEND_STEPWISE, ASK_IF_EVEN, READ, READ_AND_APPEND, batch, key_name, key_word,
+    APPEND, APPEND_AS_ONE, APPEND_EXCLUSIVE, APPEND_IF_EVEN, APPEND_IN_TXN, APPEND_REST_IF_EVEN,
+    APPEND_STEPWISE, CONDITIONAL_IF_EVEN, READ, READ_AND_APPEND, batch, key_id, key_name,
     read_and_append,
 };
 use quorate_txn::coordinator::ClientId;
-use quorate_txn::coordinator::{NextStep, Showing};
-use quorate_txn::protocol::{Claim, Ended, Granule, Mode, Share, Watched, Work};
+use quorate_txn::coordinator::{LockedRead, NextStep};
+use quorate_txn::protocol::{LockKey, LockRequest, Mode, TxnPart, TxnRequest, TxnResult, Watched};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How a request ended, as its client was told.
+/// The outcome of a request, as reported to its client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Open,
@@ -26,31 +26,31 @@ pub(super) enum Outcome {
     Unknown,
 }
 
-/// What a client asked for, and what it knows by now. Its number is its tag.
+/// A client's request and its observations so far. Its index in the list of requests is its tag.
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) tag: u32,
     pub(super) keys: Vec<usize>,
     pub(super) code: OpCode,
-    /// The steps in which it began and ended.
+    /// The step in which the request began. `ended` is the step in which it finished.
     pub(super) begun: usize,
     pub(super) ended: usize,
     pub(super) outcome: Outcome,
-    /// Its Coordinator has said that the outcome is unknown.
-    pub(super) is_given_up: bool,
-    /// What it saw of each key.
+    /// Whether the Coordinator reported an unknown outcome.
+    pub(super) reported_unknown: bool,
+    /// The list that the request observed in each key.
     pub(super) seen: BTreeMap<usize, Vec<u32>>,
-    /// What an attempt of it was shown of each key.
+    /// The lists that the current attempt of an interactive transaction has read.
     shown: BTreeMap<usize, Vec<u32>>,
     attempt: Option<TxnId>,
-    /// Which node was asked.
+    /// The node that received the request.
     pub(super) node: usize,
-    /// How often it asked a node that did not lead.
-    turned_away: usize,
+    /// The number of times that the request reached a node that was not the leader.
+    redirects: usize,
 }
 
 impl Request {
-    /// A request that begins in this step.
+    /// Creates a request that begins in this step.
     pub(super) fn begun(
         tag: u32,
         keys: Vec<usize>,
@@ -65,21 +65,21 @@ impl Request {
             begun: step,
             ended: usize::MAX,
             outcome: Outcome::Open,
-            is_given_up: false,
+            reported_unknown: false,
             seen: BTreeMap::new(),
             shown: BTreeMap::new(),
             attempt: None,
             node,
-            turned_away: 0,
+            redirects: 0,
         }
     }
 
-    /// What an [`APPEND_STEPWISE`] does next.
-    pub(super) fn on_shown(&mut self, txn: TxnId, shown: Vec<Showing>) -> NextStep {
+    /// Returns the next step of an [`APPEND_STEPWISE`] transaction after it has read some keys.
+    pub(super) fn on_keys_locked(&mut self, txn: TxnId, shown: Vec<LockedRead>) -> NextStep {
         if self.attempt.replace(txn) != Some(txn) {
             self.shown.clear();
         }
-        for image in shown.into_iter().flat_map(|showing| showing.images) {
+        for image in shown.into_iter().flat_map(|showing| showing.snapshots) {
             let key = self.keys.iter().find(|key| key_name(**key) == image.key).unwrap();
             let value = image.held.map(|held| held.value).unwrap_or_default();
             let ValueBuf::Encoded(_, list) = value else { panic!("a list is a string") };
@@ -87,49 +87,59 @@ impl Request {
             self.shown.insert(*key, tags.collect());
         }
         if let Some(key) = self.keys.iter().find(|key| !self.shown.contains_key(key)) {
-            return NextStep::Extend([share_of_key(*key)].into());
+            return NextStep::Extend([part_for_key(*key)].into());
         }
-        let shares = work_of(&self.keys, APPEND, self.tag, &[]).shares;
+        let shares = txn_request(&self.keys, APPEND, self.tag, &[]).parts;
         NextStep::Commit(shares.into_iter().map(|(id, share)| (id, share.batch)).collect())
     }
 }
 
-fn share_of_key(key: usize) -> (PartitionId, Share) {
-    let granule = Granule::Key(TableIndex::default(), key_name(key));
-    let claims = vec![Claim { granule, access: Access::Write }];
-    (partition_of(key), Share { claims, ..Share::default() })
+fn part_for_key(key: usize) -> (PartitionId, TxnPart) {
+    let granule = LockKey::Key(TableIndex::default(), key_name(key));
+    let locks = vec![LockRequest { key: granule, access: Access::Write }];
+    (partition_of(key), TxnPart { locks, ..TxnPart::default() })
 }
 
-/// A request on several partitions, as its Session asks for it.
-pub(super) fn work_of(keys: &[usize], code: OpCode, tag: u32, watched: &[(usize, u64)]) -> Work {
+/// Builds the transaction that a Session would submit for this request.
+pub(super) fn txn_request(
+    keys: &[usize],
+    code: OpCode,
+    tag: u32,
+    watched: &[(usize, u64)],
+) -> TxnRequest {
     let mode = match code {
         APPEND_STEPWISE => {
-            let (mode, shares) =
-                (Mode::Interactive { may_refer: true }, vec![share_of_key(keys[0])]);
-            return Work { mode, shares, script: Batch::new(), is_one: false };
+            let (mode, parts) =
+                (Mode::Interactive { allows_follower_reads: true }, vec![part_for_key(keys[0])]);
+            return TxnRequest {
+                mode,
+                parts,
+                coordinator_ops: Batch::new(),
+                is_all_or_nothing: false,
+            };
         }
         READ => Mode::Read,
-        APPEND | APPEND_ALONE | APPEND_IN_TXN | APPEND_AS_ONE | READ_AND_APPEND => Mode::Write,
-        ASK_IF_EVEN => Mode::Ask,
-        _ => Mode::Gather,
+        APPEND | APPEND_EXCLUSIVE | APPEND_IN_TXN | APPEND_AS_ONE | READ_AND_APPEND => Mode::Write,
+        CONDITIONAL_IF_EVEN => Mode::Conditional,
+        _ => Mode::ReadModifyWrite,
     };
     let partitions: BTreeSet<PartitionId> = keys.iter().map(|key| partition_of(*key)).collect();
-    let shares = partitions.into_iter().map(|id| {
+    let parts = partitions.into_iter().map(|id| {
         let own: Vec<usize> = keys.iter().copied().filter(|key| partition_of(*key) == id).collect();
-        if matches!(mode, Mode::Gather | Mode::Ask) {
-            let claims = own.iter().map(|key| Claim {
-                granule: Granule::Key(TableIndex::default(), key_name(*key)),
+        if matches!(mode, Mode::ReadModifyWrite | Mode::Conditional) {
+            let locks = own.iter().map(|key| LockRequest {
+                key: LockKey::Key(TableIndex::default(), key_name(*key)),
                 access: match code == APPEND_REST_IF_EVEN && *key == keys[0] {
                     true => Access::Read,
                     false => Access::Write,
                 },
             });
-            let claims = claims.collect();
+            let locks = locks.collect();
             let questions = match mode {
-                Mode::Ask => batch(READ, id, &own, tag),
+                Mode::Conditional => batch(READ, id, &own, tag),
                 _ => Batch::new(),
             };
-            return (id, Share { claims, ..Share::from(questions) });
+            return (id, TxnPart { locks, ..TxnPart::from(questions) });
         }
         let mine = watched.iter().filter(|(key, _)| partition_of(*key) == id);
         let watched = mine.map(|&(key, version)| Watched {
@@ -139,24 +149,24 @@ pub(super) fn work_of(keys: &[usize], code: OpCode, tag: u32, watched: &[(usize,
         });
         let batch = match code {
             READ_AND_APPEND => read_and_append(id, keys[0], &own, tag),
-            APPEND_ALONE | APPEND_IN_TXN | APPEND_AS_ONE => batch(APPEND, id, &own, tag),
+            APPEND_EXCLUSIVE | APPEND_IN_TXN | APPEND_AS_ONE => batch(APPEND, id, &own, tag),
             code => batch(code, id, &own, tag),
         };
-        let whole = Claim { granule: Granule::Whole, access: Access::Write };
-        let claims = Vec::from_iter((code == APPEND_ALONE).then_some(whole));
-        (id, Share { watched: watched.collect(), claims, ..Share::from(batch) })
+        let whole = LockRequest { key: LockKey::Whole, access: Access::Write };
+        let locks = Vec::from_iter((code == APPEND_EXCLUSIVE).then_some(whole));
+        (id, TxnPart { watched: watched.collect(), locks, ..TxnPart::from(batch) })
     });
-    let shares = shares.collect();
-    let script = match mode {
-        Mode::Gather | Mode::Ask => batch(code, PartitionId(0), keys, tag),
+    let parts = parts.collect();
+    let coordinator_ops = match mode {
+        Mode::ReadModifyWrite | Mode::Conditional => batch(code, PartitionId(0), keys, tag),
         _ => Batch::new(),
     };
-    Work { mode, shares, script, is_one: code == APPEND_AS_ONE }
+    TxnRequest { mode, parts, coordinator_ops, is_all_or_nothing: code == APPEND_AS_ONE }
 }
 
 impl World {
-    /// A client asks a node.
-    pub(super) fn ask_for(
+    /// Sends a new client request to a node.
+    pub(super) fn submit(
         &mut self,
         keys: &[usize],
         code: OpCode,
@@ -170,92 +180,93 @@ impl World {
             && !matches!(code, APPEND_IN_TXN | APPEND_AS_ONE | APPEND_STEPWISE);
         self.requests.push(Request::begun(tag, keys.to_vec(), code, self.step, node));
         if alone {
-            self.ask_alone(request, self.leader(node, partition_of(keys[0])));
+            self.submit_single_partition(request, self.leader(node, partition_of(keys[0])));
             return;
         }
-        let work = work_of(keys, code, tag, watched);
+        let work = txn_request(keys, code, tag, watched);
         let to = Actor::Coordinator(node);
         self.send(Actor::Client(request), to, Message::Begin(request, work));
     }
 
-    /// The transactions of several clients reach a Coordinator in one turn. Tells which request the first is.
-    pub(super) fn ask_at_once(&mut self, node: usize, asked: &[(Vec<usize>, OpCode)]) -> usize {
+    /// Sends several clients' transactions to a Coordinator in one message. Returns the index of
+    /// the first request.
+    pub(super) fn submit_burst(&mut self, node: usize, asked: &[(Vec<usize>, OpCode)]) -> usize {
         let first = self.requests.len();
         let arrivals = asked.iter().zip(first as u32..).map(|((keys, code), tag)| {
             self.requests.push(Request::begun(tag, keys.clone(), *code, self.step, node));
-            (ClientId(tag.into()), work_of(keys, *code, tag, &[]))
+            (ClientId(tag.into()), txn_request(keys, *code, tag, &[]))
         });
         let begin = Message::BeginAll(arrivals.collect());
         self.send(Actor::Client(first), Actor::Coordinator(node), begin);
         first
     }
 
-    /// Asks a node for a request on one partition.
-    fn ask_alone(&mut self, request: usize, node: usize) {
+    /// Sends a single-partition request to a node.
+    fn submit_single_partition(&mut self, request: usize, node: usize) {
         let Request { code, keys, tag, .. } = &self.requests[request];
         let batch = batch(*code, partition_of(keys[0]), keys, *tag);
         self.requests[request].node = node;
-        let execute = Message::Execute(Asker::Client(request), batch);
+        let execute = Message::Execute(SimRequester::Client(request), batch);
         let to = self.home(node, partition_of(self.requests[request].keys[0]));
         self.send(Actor::Client(request), to, execute);
     }
 
-    /// A node does not lead the partition: another one may.
-    fn ask_again(&mut self, request: usize) {
-        self.requests[request].turned_away += 1;
-        if self.requests[request].turned_away > 200 {
+    /// Retries a request on a random data node, because the previous node was not the leader.
+    fn retry_on_random_node(&mut self, request: usize) {
+        self.requests[request].redirects += 1;
+        if self.requests[request].redirects > 200 {
             self.end(request, Outcome::Refused);
             return;
         }
         let node = self.rng.roll(DATA);
-        self.ask_alone(request, node);
+        self.submit_single_partition(request, node);
     }
 
-    /// A node answers a request on one partition.
+    /// Handles a node's response to a single-partition request.
     pub(super) fn on_replied(&mut self, request: usize, replies: Replies) {
         if !replies.not_leader.is_empty() {
-            self.ask_again(request);
+            self.retry_on_random_node(request);
             return;
         }
         self.on_reply(request, replies.get(0));
     }
 
-    /// A request on one partition has its reply.
+    /// Records the final reply to a single-partition request.
     pub(super) fn on_reply(&mut self, request: usize, reply: &[u8]) {
         let outcome = match reply {
             b"refused" => Outcome::Refused,
             b"unknown" => Outcome::Unknown,
             _ => {
-                self.saw(request, reply);
+                self.record_observations(request, reply);
                 Outcome::Done
             }
         };
         self.end(request, outcome);
     }
 
-    /// A Coordinator says how a request ended.
-    pub(super) fn on_ended(&mut self, request: usize, ended: Ended) {
+    /// Records the result that a Coordinator returned for a transaction.
+    pub(super) fn on_txn_result(&mut self, request: usize, ended: TxnResult) {
         let outcome = match ended {
-            Ended::Done(_) if self.requests[request].code == APPEND_STEPWISE => {
+            TxnResult::Done(_) if self.requests[request].code == APPEND_STEPWISE => {
                 let Request { seen, shown, tag, .. } = &mut self.requests[request];
                 *seen = std::mem::take(shown);
                 seen.values_mut().for_each(|list| list.push(*tag));
                 Outcome::Done
             }
-            Ended::Done(replies) => {
+            TxnResult::Done(replies) => {
                 let bytes: Vec<u8> = replies.iter().flat_map(|one| one.bytes.clone()).collect();
-                self.saw(request, &bytes);
+                self.record_observations(request, &bytes);
                 Outcome::Done
             }
-            Ended::Refused(_) | Ended::Changed => Outcome::Refused,
-            Ended::Unknown(_) => {
+            TxnResult::Refused(_) | TxnResult::Changed => Outcome::Refused,
+            TxnResult::Unknown(_) => {
                 let request = &mut self.requests[request];
-                request.is_given_up = request.outcome == Outcome::Open;
+                request.reported_unknown = request.outcome == Outcome::Open;
                 Outcome::Unknown
             }
         };
         self.end(request, outcome);
-        self.on_flown(request);
+        self.on_txn_finished(request);
     }
 
     pub(super) fn end(&mut self, request: usize, outcome: Outcome) {
@@ -267,9 +278,9 @@ impl World {
         }
     }
 
-    /// Notes what a request's replies say of its keys. Shares come by partition, keys within one
-    /// in the order asked.
-    fn saw(&mut self, request: usize, bytes: &[u8]) {
+    /// Records the lists in a request's replies. The replies are ordered by partition, and within a
+    /// partition in request order.
+    fn record_observations(&mut self, request: usize, bytes: &[u8]) {
         let request = &mut self.requests[request];
         let mut keys = request.keys.clone();
         if !matches!(request.code, APPEND_IF_EVEN | APPEND_REST_IF_EVEN) {
@@ -279,11 +290,11 @@ impl World {
         for key in keys {
             let told = (words.next(), words.next());
             let (Some(word), Some(length)) = told else {
-                self.strange = Some(format!("not answered: {request:?}"));
+                self.violation = Some(format!("not answered: {request:?}"));
                 return;
             };
-            if word != key_word(key) {
-                self.strange = Some(format!("another key's reply: {request:?}"));
+            if word != key_id(key) {
+                self.violation = Some(format!("another key's reply: {request:?}"));
                 return;
             }
             let list = words.by_ref().take(length as usize).collect();

@@ -1,7 +1,7 @@
-//! Disks: what is on them, what is being synced, and how long that takes.
+//! Simulated disks, with unsynced writes and slow syncs.
 //!
-//! A sync takes all that was written before it began, as a node's log does. What it keeps is told to
-//! each Bucket by a message, which may come late like any other.
+//! A sync covers all writes made before it began, as in the real write-ahead log. Each Bucket is
+//! notified by a message, which can be delayed like any other.
 
 use super::network::{Actor, Message};
 use super::schedule::Rng;
@@ -11,13 +11,13 @@ use quorate_base::ids::PartitionId;
 use quorate_consensus::Persist;
 use std::collections::{BTreeMap, VecDeque};
 
-/// The longest that a schedule lets a disk hang: longer than any election timeout.
+/// The maximum duration of a disk hang, in ms. It exceeds every election timeout.
 const HANG_MS: usize = 2_500;
 
-/// What a node's disk is asked to keep: by which Bucket, and of which partition's log.
+/// A write to a node's disk: the Bucket's index, the partition and the data.
 pub(super) type Write = (usize, PartitionId, Persist);
 
-/// What a node's disk holds of a partition's log.
+/// The durable contents of one partition's log.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Stored {
     pub(super) state: Option<Bytes>,
@@ -25,7 +25,7 @@ pub(super) struct Stored {
 }
 
 impl Stored {
-    fn keep(&mut self, persist: &Persist) {
+    fn store(&mut self, persist: &Persist) {
         if let Some(state) = &persist.state {
             self.state = Some(Bytes::copy_from_slice(state));
         }
@@ -41,55 +41,56 @@ impl Stored {
 #[derive(Debug, Default)]
 pub(super) struct Disk {
     stored: BTreeMap<PartitionId, Stored>,
-    /// Written, and part of the sync under way, which ends then.
+    /// The sync in progress: its completion time and the writes that it covers.
     syncing: Option<(u64, Vec<Write>)>,
-    /// Written since that began.
+    /// The writes made since the last sync began.
     pub(super) unsynced: VecDeque<Write>,
 }
 
 impl Disk {
-    /// What is kept of a partition's log.
+    /// Returns the durable contents of a partition's log.
     pub(super) fn stored(&self, id: PartitionId) -> Stored {
         self.stored.get(&id).cloned().unwrap_or_default()
     }
 
-    pub(super) fn is_at_rest(&self) -> bool {
+    pub(super) fn is_quiescent(&self) -> bool {
         self.syncing.is_none() && self.unsynced.is_empty()
     }
 
-    /// Whether a sync may begin.
+    /// Returns whether there are unsynced writes and no sync is in progress.
     pub(super) fn wants_sync(&self) -> bool {
         self.syncing.is_none() && !self.unsynced.is_empty()
     }
 
-    /// A sync begins, which ends then.
+    /// Starts a sync that completes at time `until`.
     pub(super) fn begin_sync(&mut self, until: u64) {
         self.syncing = Some((until, self.unsynced.drain(..).collect()));
     }
 
-    /// Ends the sync under way if its time has come. What it has kept.
+    /// Completes the current sync if it is due, and returns the writes that became durable.
     fn end_sync(&mut self, now: u64) -> Vec<Write> {
         let ended = self.syncing.take_if(|(until, _)| *until <= now);
-        let kept = ended.map(|(_, writes)| writes).unwrap_or_default();
-        kept.iter().for_each(|(_, id, persist)| self.keep(*id, persist));
-        kept
+        let synced = ended.map(|(_, writes)| writes).unwrap_or_default();
+        synced.iter().for_each(|(_, id, persist)| self.store(*id, persist));
+        synced
     }
 
-    fn keep(&mut self, id: PartitionId, persist: &Persist) {
-        self.stored.entry(id).or_default().keep(persist);
+    fn store(&mut self, id: PartitionId, persist: &Persist) {
+        self.stored.entry(id).or_default().store(persist);
     }
 
-    /// The node dies. Of what was not synced so many writes are kept all the same, in order.
+    /// Simulates a crash. Only a prefix of the unsynced writes survives. `reached` chooses its
+    /// length, given the number of these writes.
     pub(super) fn crash(&mut self, reached: impl FnOnce(usize) -> usize) {
         let under_way = self.syncing.take().map(|(_, writes)| writes).unwrap_or_default();
         let unsynced: Vec<Write> = under_way.into_iter().chain(self.unsynced.drain(..)).collect();
         for (_, id, persist) in unsynced.iter().take(reached(unsynced.len())) {
-            self.keep(*id, persist);
+            self.store(*id, persist);
         }
     }
 }
 
-/// How long a sync takes: mostly no time, sometimes as long as a disk may hang.
+/// Returns a random sync duration in ms: usually zero, and rarely a long hang.
 pub(super) fn sync_ms(rng: &mut Rng) -> u64 {
     match rng.roll(300) {
         0 => rng.roll(HANG_MS) as u64,
@@ -99,15 +100,15 @@ pub(super) fn sync_ms(rng: &mut Rng) -> u64 {
 }
 
 impl World {
-    /// Ends the syncs whose time has come, and sends word of it.
+    /// Completes the syncs that are due, and notifies the Buckets by message.
     pub(super) fn end_syncs(&mut self) {
         for node in 0..DATA {
-            if !self.goes(Some(node)) {
+            if !self.is_running(Some(node)) {
                 continue;
             }
-            let kept = self.disks[node].end_sync(self.now);
+            let synced = self.disks[node].end_sync(self.now);
             let mut numbers: BTreeMap<usize, Vec<(PartitionId, u64)>> = BTreeMap::new();
-            for (bucket, id, persist) in &kept {
+            for (bucket, id, persist) in &synced {
                 numbers.entry(*bucket).or_default().push((*id, persist.number));
             }
             for (bucket, numbers) in numbers {
@@ -117,12 +118,12 @@ impl World {
         }
     }
 
-    /// Syncs all that was written, and tells of it at once.
+    /// Syncs all of a node's writes, and notifies its Buckets immediately.
     pub(super) fn sync_at(&mut self, node: usize) {
         self.disks[node].begin_sync(0);
-        let kept = self.disks[node].end_sync(self.now);
+        let synced = self.disks[node].end_sync(self.now);
         self.with_bucket(node, |bucket, _, _| {
-            kept.iter().for_each(|(_, id, persist)| bucket.persisted(*id, persist.number));
+            synced.iter().for_each(|(_, id, persist)| bucket.persisted(*id, persist.number));
         });
     }
 }

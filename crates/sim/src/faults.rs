@@ -1,58 +1,61 @@
-//! What happens to a whole node: it dies and is started again, or its machine stops for a while.
+//! Faults of a whole node: a crash with a restart, or a pause of its machine.
 
 use super::clients::{Outcome, Request};
-use super::world::{DATA, Kind, NODES, World};
+use super::world::{DATA, NODES, World, WorldKind};
 use quorate_base::ids::Incarnation;
-use quorate_base::rules::{Rule, kept};
+use quorate_base::rules::{Rule, enabled};
 use quorate_txn::lock_queue::LockQueue;
 
-/// A machine that does nothing until then.
+/// A pause of one node's machine.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Stop {
+pub(super) struct MachinePause {
     pub(super) node: usize,
     since: u64,
     pub(super) until: u64,
-    /// Its monotonic clock stands still meanwhile; its wall clock is right again afterwards.
+    /// Whether a virtual machine is paused. Its monotonic clock is then frozen, but its wall clock
+    /// is correct after the pause.
     is_virtual: bool,
 }
 
 impl World {
-    /// A node's machine does nothing for so long.
-    pub(super) fn stop(&mut self, node: usize, ms: u64, is_virtual: bool) {
+    /// Pauses a node's machine for `ms` milliseconds.
+    pub(super) fn pause_machine(&mut self, node: usize, ms: u64, is_virtual: bool) {
         let (since, until) = (self.now, self.now + ms);
         self.counts[2] += 1;
-        self.stopped = Some(Stop { node, since, until, is_virtual });
+        self.stopped = Some(MachinePause { node, since, until, is_virtual });
     }
 
-    /// A machine that did nothing goes on, if its time has come.
-    pub(super) fn go_on(&mut self) {
+    /// Resumes the paused machine if its pause is over.
+    pub(super) fn resume_if_due(&mut self) {
         if let Some(stop) = self.stopped.take_if(|stop| stop.until <= self.now)
             && stop.is_virtual
         {
-            self.clocks[stop.node].stood += self.now - stop.since;
+            self.clocks[stop.node].frozen_ms += self.now - stop.since;
         }
     }
 
-    /// Whether a node's machine does something.
-    pub(super) fn goes(&self, node: Option<usize>) -> bool {
+    /// Returns whether a node's machine is running.
+    pub(super) fn is_running(&self, node: Option<usize>) -> bool {
         self.stopped.is_none_or(|stop| Some(stop.node) != node)
     }
 
-    /// A node dies and is started again. What it had sent still arrives if it is `late`; of what
-    /// was not synced so many writes have `reached` the disk, in order, or as the seed says.
+    /// Crashes and restarts a node. If `late` is true, the messages that it had sent are still
+    /// delivered. The first `reached` unsynced writes survive, or a random number of them if
+    /// `reached` is `None`.
     pub(super) fn crash(&mut self, node: usize, late: bool, reached: Option<usize>) {
-        let ended = self.lives[node];
+        let ended = self.incarnations[node];
         let wall = self.now(node).wall;
-        self.lives[node] = match kept(Rule::LivesAreCounted) {
+        self.incarnations[node] = match enabled(Rule::IncarnationsIncrease) {
             true => ended.next(wall),
             false => Incarnation(wall.0),
         };
-        self.deaths[node] += 1;
+        self.crashes[node] += 1;
         let others: Vec<usize> = (0..NODES).filter(|other| *other != node).collect();
         self.queues.retain(|(from, to), _| {
             let from_dead = from.node() == Some(node);
             let to_dead = to.node() == Some(node);
-            // What it had sent may still arrive, from its last life: a stream is read to its end.
+            // Keep the messages that the crashed node sent to others, because a stream is read to
+            // its end.
             !(to_dead || from_dead && to.node() == Some(node))
         });
         for &other in &others {
@@ -81,7 +84,7 @@ impl World {
             let rng = &mut self.rng;
             self.disks[node].crash(|count| reached.unwrap_or_else(|| rng.roll(count + 1)));
             self.buckets[node] = self.start_buckets(node);
-            if self.kind != Kind::Replicated {
+            if self.kind != WorldKind::Replicated {
                 self.lost.insert(node);
             }
         }

@@ -1,6 +1,10 @@
 //! A deterministic simulator of the commit protocol. It runs the cores of a small cluster, injects
 //! faults, and checks the results from outside.
 //!
+//! Commit protocols fail in rare interleavings that a test with real processes seldom produces and
+//! cannot repeat. Here the simulator controls all messages, clocks and disks, so every failure can
+//! be replayed.
+//!
 //! ```text
 //!  clients ── requests ──▶ world: Buckets, LockQueues, Coordinators ──▶ checker
 //!     ▲                        │            ▲
@@ -10,7 +14,8 @@
 //! ```
 //!
 //! The cores are the production code, and `world` routes their effects as the actors do. Messages
-//! between two actors stay in order. One of three drivers chooses every other event:
+//! between two actors stay in order. A *schedule* is the order of all other events, and one of
+//! three drivers chooses it:
 //!
 //! | Driver | Schedules |
 //! | --- | --- |
@@ -18,14 +23,18 @@
 //! | `steps` | One transaction, with a node failure at each of its steps in turn |
 //! | `scripted` | Hand-written schedules for cases that a seed rarely produces |
 //!
-//! Each node has its own clocks. A data node has one to three Buckets, and a disk that loses unsynced
-//! writes. Clients send single requests or pipelines.
+//! Each node has its own `clocks`, and `faults` crashes or pauses it. A data node has one to three
+//! Buckets, and a `disk` that loses unsynced writes. The `clients` send single requests or
+//! `pipelines`.
 //!
-//! Every transaction appends its tag to a list in each key that it writes. The lists therefore record
-//! the order of transactions, and `checker` searches that order for cycles.
+//! Every transaction appends its unique tag to a list in each key that it writes. The lists
+//! therefore record the order of transactions, and `checker` searches that order for cycles. For
+//! example, if one key ends as `[1, 2]` and another as `[2, 1]`, transactions 1 and 2 have no
+//! serial order.
 //!
-//! A world has one of four configurations: unreplicated without crashes, unreplicated with crashes,
-//! replicated, or mixed. A replicated partition must keep every acknowledged write through any crash.
+//! A world has one of four configurations: unreplicated without data loss, unreplicated with data
+//! loss, replicated, or mixed. A replicated partition must keep every acknowledged write through
+//! any crash. `eventual` is a separate simulation of eventual tables.
 //!
 //! To show that the checks can fail, `mutants` breaks each protocol rule in turn and expects a
 //! violation. Run all of the tests with `cargo test -p quorate-sim --features testing`.
@@ -37,8 +46,8 @@
 mod checker;
 mod clients;
 mod clocks;
-mod copies;
 mod disk;
+mod eventual;
 mod faults;
 mod mutants;
 mod network;

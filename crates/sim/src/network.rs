@@ -1,32 +1,33 @@
-//! Actors, messages, and the links between nodes, which are slow, break and come back.
+//! The simulated network: actors, messages, and links that slow down, break and recover.
 //!
-//! What one actor sends to another arrives in that order or, once their link breaks, not at all. Of
-//! what different actors send nothing is promised. What may be relayed comes by way of every third
-//! node, in any order with the rest, once its sender takes the receiver for lost or suspects it.
+//! Messages from one actor to another arrive in order, or are lost when the link breaks. There is
+//! no order between different pairs of actors. If a sender considers the receiver lost or
+//! suspected, every third node also forwards the relayable messages, in any order relative to other
+//! traffic.
 
-use super::pipelines::{Asker, Exchange};
+use super::pipelines::{SessionRequestId, SimRequester};
 use super::world::{NODES, PARTITIONS, World, node_id};
 use bytes::Bytes;
 use quorate_base::ids::Term;
 use quorate_base::ids::{Incarnation, NodeId, PartitionId, TxnId};
 use quorate_batch::{Batch, Replies};
-use quorate_txn::coordinator::{Arrival, NextStep};
-use quorate_txn::protocol::{Ended, Ticket, ToCoordinator, ToLocks, ToPartition, Work};
+use quorate_txn::coordinator::{ClientTxn, NextStep};
+use quorate_txn::protocol::{Ticket, ToCoordinator, ToLocks, ToPartition, TxnRequest, TxnResult};
 use std::collections::{BTreeMap, VecDeque};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Actor {
-    /// Of a node, which of its Buckets.
+    /// A Bucket, identified by its node and its index.
     Bucket(usize, usize),
     Locks(usize),
     Coordinator(usize),
-    /// The leaders, as a node was told. Leaders announce themselves on another stream than the one
-    /// on which they answer, so either may overtake the other.
-    Book(usize),
+    /// A node's router, which receives leader announcements. Announcements and responses travel on
+    /// different streams, so either can overtake the other.
+    Router(usize),
     Client(usize),
     /// The Sessions of a node.
     Session(usize),
-    /// What a node has asked of another's Buckets.
+    /// A node's Peer actors, which receive the requests and relayed messages of other nodes.
     Peer(usize),
     Disk(usize),
 }
@@ -40,7 +41,7 @@ impl Actor {
             | Actor::Disk(node)
             | Actor::Locks(node)
             | Actor::Coordinator(node)
-            | Actor::Book(node) => Some(node),
+            | Actor::Router(node) => Some(node),
             Actor::Client(_) => None,
         }
     }
@@ -54,17 +55,17 @@ pub(super) enum Message {
     Coordinator(ToCoordinator),
     Locks(ToLocks),
     Grant(PartitionId, Ticket),
-    Execute(Asker, Batch),
-    /// A Session asks another node, and is answered.
-    Asked(Exchange, Batch),
-    Landed(Exchange, Replies),
+    Execute(SimRequester, Batch),
+    /// A Session's batch for another node. `SessionResponse` is the response.
+    RemoteBatch(SessionRequestId, Batch),
+    SessionResponse(SessionRequestId, Replies),
     Persisted(Vec<(PartitionId, u64)>),
-    Begin(usize, Work),
-    BeginAll(Vec<Arrival>),
+    Begin(usize, TxnRequest),
+    BeginAll(Vec<ClientTxn>),
     Step(TxnId, NextStep),
     Replied(usize, Replies),
-    Ended(usize, Ended),
-    /// To be passed on.
+    Ended(usize, TxnResult),
+    /// A message to forward to the given actor.
     Relay(Actor, Box<Message>),
 }
 
@@ -95,7 +96,7 @@ impl World {
         self.cut.contains(&(one.min(other), one.max(other)))
     }
 
-    /// Has all other nodes pass a message on, if it is one of those.
+    /// Sends a copy of a message through every reachable third node, if the message may be relayed.
     fn relay(&mut self, from: Actor, to: Actor, message: &Message) {
         let copy = || match message {
             Message::Partition(id, message) => message
@@ -117,8 +118,8 @@ impl World {
         }
     }
 
-    /// Passes a message on, unless its node is out of reach here too.
-    pub(super) fn pass_on(&mut self, node: usize, to: Actor, message: Message) {
+    /// Forwards a relayed message, unless this node cannot reach the destination either.
+    pub(super) fn forward(&mut self, node: usize, to: Actor, message: Message) {
         if to.node().is_some_and(|other| !self.is_cut(node, other)) {
             self.queues.entry((Actor::Peer(node), to)).or_default().push_back(message);
         }
@@ -137,7 +138,7 @@ impl World {
         });
     }
 
-    /// Delivers all that is under way from one node to another.
+    /// Delivers all messages in flight from one node to another.
     pub(super) fn flush_between(&mut self, from: usize, to: usize) {
         let pairs: Vec<(Actor, Actor)> = self.queues.keys().copied().collect();
         for pair in pairs {
@@ -157,7 +158,8 @@ impl World {
         }
     }
 
-    /// A node notices that another one is out of reach: each in its own time.
+    /// Makes a node detect that its link to `other` is cut. The two ends detect a cut at different
+    /// times.
     pub(super) fn notice(&mut self, node: usize, other: usize) {
         if self.unnoticed.remove(&(node, other)) {
             self.node_down(node, other, None);
@@ -166,7 +168,7 @@ impl World {
 
     pub(super) fn heal(&mut self, one: usize, other: usize) {
         if self.cut.remove(&(one.min(other), one.max(other))) {
-            // A new link stands on both sides once the old one is gone on both.
+            // Both ends must detect the loss of the old link before a new link comes up.
             self.notice(one, other);
             self.notice(other, one);
             self.node_up(one, other);
@@ -174,13 +176,13 @@ impl World {
         }
     }
 
-    /// Whether a node knows that another one is out of reach.
+    /// Returns whether a node has detected that `other` is unreachable.
     pub(super) fn is_down(&self, node: usize, other: usize) -> bool {
         self.cut.contains(&(node.min(other), node.max(other)))
             && !self.unnoticed.contains(&(node, other))
     }
 
-    /// A node suspects another one, to which it is linked. It may be wrong.
+    /// Makes a node suspect a connected peer, possibly wrongly.
     pub(super) fn suspect(&mut self, node: usize, other: usize) {
         if self.is_down(node, other) || !self.suspected.insert((node, other)) {
             return;
@@ -203,7 +205,7 @@ impl World {
 
     pub(super) fn node_up(&mut self, node: usize, other: usize) {
         self.suspected.remove(&(node, other));
-        let life = self.lives[other];
+        let life = self.incarnations[other];
         self.with_bucket(node, |bucket, _, out| bucket.node_up(node_id(other), life, out));
         for partition in 0..PARTITIONS {
             let id = PartitionId(partition as u16);
@@ -211,7 +213,7 @@ impl World {
                 let term = self.topologies[node].term(id);
                 let leads = Message::Leads(id, node_id(node), term);
                 let from = self.home(node, id);
-                self.send(from, Actor::Book(other), leads);
+                self.send(from, Actor::Router(other), leads);
             }
         }
         let now = self.now(node);
@@ -227,6 +229,6 @@ impl World {
         let mut effects = Vec::new();
         self.coordinators[node].node_down(node_id(other), now, &mut effects);
         self.txn_effects(node, effects);
-        self.lose_exchanges(node, other);
+        self.fail_requests_to(node, other);
     }
 }

@@ -1,17 +1,19 @@
-//! Clients that send many commands at once, to any node.
+//! Simulated clients that send a pipeline of commands to any node.
 //!
-//! Their Session's [`Flight`] has as many under way at once as may be: all, if each is on one key.
+//! The Session's [`InFlight`] runs as many commands concurrently as their dependencies allow. If
+//! every command has one key, all run at once.
 //!
-//! The node's Session asks its own Buckets, and each other node once for all of that node's Buckets,
-//! which divide the batch among them. Replies are short of room, so that much is left and asked for
-//! again. What is put together where is decided by [`quorate_batch::round`], as in the actors.
+//! A Session sends operations directly to its own node's Buckets. It sends one batch to each other
+//! node, which splits the batch among its Buckets. The reply size limit is tiny, so batches are
+//! often truncated and the remainder is resent. [`quorate_batch::round`] splits the batches and
+//! merges the replies, as in the actors.
 
-use super::clients::{Outcome, Request, work_of};
+use super::clients::{Outcome, Request, txn_request};
 use super::network::{Actor, Message};
 use super::world::{DATA, World, partition_of};
 use quorate_base::ids::{PartitionId, TableIndex};
-use quorate_batch::flight::{Flight, known_as};
-use quorate_batch::machine::Machine;
+use quorate_batch::in_flight::{InFlight, pipeline_key};
+use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::round::{self, Redirect};
 use quorate_batch::{Batch, Op, OpCode, Replies};
@@ -19,23 +21,23 @@ use quorate_store::tables::Access;
 use quorate_testkit::lists::{APPEND, Lists, batch, hasher, key_name};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How often a Session looks for the leader before it gives up.
-const TURNS_MAX: usize = 200;
+/// The number of redirects after which a Session stops looking for the leader.
+const REDIRECTS_MAX: usize = 200;
 
-/// What waits for a Bucket's answer.
+/// The requester that waits for a Bucket's response.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Asker {
+pub(super) enum SimRequester {
     /// A client with a single request.
     Client(usize),
     /// A Session of the same node.
-    Session(Exchange),
-    /// A batch of another node, which several Buckets execute.
+    Session(SessionRequestId),
+    /// A batch from another node, which is split among several Buckets.
     Split(u64),
 }
 
-/// A question of a Session, and which node asks.
+/// The id of a Session's request, including the Session's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Exchange {
+pub(super) struct SessionRequestId {
     node: usize,
     name: u64,
 }
@@ -44,15 +46,15 @@ pub(super) struct Exchange {
 #[derive(Debug)]
 pub(super) struct Split {
     pub(super) node: usize,
-    exchange: Exchange,
+    request_id: SessionRequestId,
     batch: Batch,
     waiting: BTreeSet<usize>,
     done: BTreeMap<usize, Replies>,
 }
 
-/// What is away of one destination.
+/// The batch in flight for one destination, with its replies and redirect state.
 #[derive(Debug, Default)]
-struct Share {
+struct DestinationBatch {
     batch: Batch,
     replies: Replies,
     redirect: Option<Redirect>,
@@ -60,59 +62,61 @@ struct Share {
 }
 
 #[derive(Debug)]
-struct Asked {
+struct SentBatch {
     destination: usize,
-    /// The node that is asked.
+    /// The node to which the request was sent.
     at: usize,
     batch: Batch,
-    /// The operations that met a node that does not lead and are asked of this one.
+    /// For a redirect, the indexes of the operations that are being retried because they reached a
+    /// non-leader.
     redirected: Option<Vec<u32>>,
 }
 
-/// What a client has sent at once, and the Session that serves it.
+/// A client's pipeline, and the state of the Session that serves it.
 #[derive(Debug)]
 pub(super) struct Pipeline {
     node: usize,
     pub(super) requests: Vec<usize>,
-    shares: Vec<Share>,
-    /// The places of the transactions.
-    spreads: Vec<usize>,
-    waiting: BTreeMap<Exchange, Asked>,
-    /// None once all is answered, or its node has died.
-    flight: Option<Flight>,
+    shares: Vec<DestinationBatch>,
+    /// The positions of the multi-key transactions in the pipeline.
+    txn_positions: Vec<usize>,
+    waiting: BTreeMap<SessionRequestId, SentBatch>,
+    /// The commands in flight. `None` once all are answered or the node has crashed.
+    flight: Option<InFlight>,
 }
 
 impl World {
-    /// A client sends a node these commands at once.
-    pub(super) fn ask_together(&mut self, node: usize, asked: &[(Vec<usize>, OpCode)]) {
-        let mut flight = Flight::new(NODES_AND_BUCKETS, self.reply_bytes());
-        let (mut requests, mut spreads) = (Vec::new(), Vec::new());
+    /// Sends a pipeline of commands to a node.
+    pub(super) fn submit_pipeline(&mut self, node: usize, asked: &[(Vec<usize>, OpCode)]) {
+        let mut flight = InFlight::new(NODES_AND_BUCKETS, self.reply_bytes());
+        let (mut requests, mut txn_positions) = (Vec::new(), Vec::new());
         for (place, (keys, code)) in asked.iter().enumerate() {
             let tag = self.requests.len();
             self.requests.push(Request::begun(tag as u32, keys.clone(), *code, self.step, node));
             requests.push(tag);
             if keys.len() > 1 {
-                flight.spread();
-                spreads.push(place);
+                flight.push_transaction();
+                txn_positions.push(place);
                 continue;
             }
             let lane = self.route(node, partition_of(keys[0]));
             flight.ops(lane as u16, &batch(*code, partition_of(keys[0]), keys, tag as u32));
         }
         flight.seal::<Lists>(hasher(), |number, named| {
-            let (keys, _) = &asked[spreads[number]];
-            let known = |key: &usize| known_as(hasher(), TableIndex::default(), &key_name(*key));
+            let (keys, _) = &asked[txn_positions[number]];
+            let known =
+                |key: &usize| pipeline_key(hasher(), TableIndex::default(), &key_name(*key));
             named.extend(keys.iter().map(known));
         });
-        let shares = (0..NODES_AND_BUCKETS).map(|_| Share::default()).collect();
+        let shares = (0..NODES_AND_BUCKETS).map(|_| DestinationBatch::default()).collect();
         let (flight, waiting) = (Some(flight), BTreeMap::new());
-        self.pipelines.push(Pipeline { node, requests, shares, spreads, waiting, flight });
-        self.fly(self.pipelines.len() - 1);
+        self.pipelines.push(Pipeline { node, requests, shares, txn_positions, waiting, flight });
+        self.advance_pipeline(self.pipelines.len() - 1);
     }
 
-    /// Starts what may start, and takes the replies whose turn it is, until nothing is left to be done
-    /// before an answer comes.
-    fn fly(&mut self, number: usize) {
+    /// Starts all commands that are ready and collects the replies in order, until the pipeline
+    /// must wait for a response.
+    fn advance_pipeline(&mut self, number: usize) {
         loop {
             let pipeline = &mut self.pipelines[number];
             let Some(flight) = &mut pipeline.flight else { return };
@@ -122,29 +126,29 @@ impl World {
             let batches = (0..flight.lanes()).filter_map(|lane| Some((lane, flight.send(lane)?.0)));
             let batches: Vec<_> = batches.collect();
             let is_idle = replies.is_empty() && begun.is_empty() && batches.is_empty();
-            let is_over = flight.is_over();
+            let is_over = flight.is_done();
             for (place, reply) in replies {
-                // A transaction's client was told when it ended.
-                if !self.pipelines[number].spreads.contains(&place) {
+                // A transaction's result was already recorded when it finished.
+                if !self.pipelines[number].txn_positions.contains(&place) {
                     let request = self.pipelines[number].requests[place];
                     self.on_reply(request, &reply);
                 }
             }
             for spread in begun {
-                let place = self.pipelines[number].spreads[spread as usize];
+                let place = self.pipelines[number].txn_positions[spread as usize];
                 let request = self.pipelines[number].requests[place];
                 let Request { keys, code, tag, node, .. } = &self.requests[request];
-                let (work, node) = (work_of(keys, *code, *tag, &[]), *node);
+                let (work, node) = (txn_request(keys, *code, *tag, &[]), *node);
                 let begin = Message::Begin(request, work);
                 self.send(Actor::Client(request), Actor::Coordinator(node), begin);
             }
             for (lane, batch) in batches {
                 self.pipelines[number].shares[lane].batch = batch.clone();
-                self.ask_destination(number, lane, lane, batch, None);
+                self.send_to_destination(number, lane, lane, batch, None);
             }
             if is_over {
                 self.pipelines[number].flight = None;
-                self.look_at_order(number);
+                self.check_pipeline_order(number);
             }
             if is_idle {
                 return;
@@ -152,21 +156,21 @@ impl World {
         }
     }
 
-    /// A transaction has ended; it may be one of a client that has sent others with it.
-    pub(super) fn on_flown(&mut self, request: usize) {
+    /// Advances the pipeline that contains this finished transaction, if there is one.
+    pub(super) fn on_txn_finished(&mut self, request: usize) {
         let spread = |pipeline: &Pipeline| {
-            pipeline.spreads.iter().position(|place| pipeline.requests[*place] == request)
+            pipeline.txn_positions.iter().position(|place| pipeline.requests[*place] == request)
         };
         let found = self.pipelines.iter().enumerate().find_map(|(n, one)| Some((n, spread(one)?)));
         let Some((number, spread)) = found else { return };
         if let Some(flight) = &mut self.pipelines[number].flight {
             flight.end(spread as u32, Vec::new());
-            self.fly(number);
+            self.advance_pipeline(number);
         }
     }
 
-    /// What was sent first has its effect first, as far as any of them can tell.
-    fn look_at_order(&mut self, number: usize) {
+    /// Checks that the replies are consistent with the commands taking effect in the order sent.
+    fn check_pipeline_order(&mut self, number: usize) {
         let requests = &self.pipelines[number].requests;
         for (place, first) in requests.iter().enumerate() {
             for second in &requests[place + 1..] {
@@ -176,11 +180,11 @@ impl World {
                 }
                 for (key, seen) in &second.seen {
                     let Some(before) = first.seen.get(key) else { continue };
-                    // What a lost node held is no longer seen.
+                    // An append may be missing if a node has lost its data.
                     let is_missed =
                         first.code == APPEND && self.lost.is_empty() && !seen.contains(&first.tag);
                     if is_missed || before.contains(&second.tag) {
-                        self.strange = Some(format!("out of order: {first:?} before {second:?}"));
+                        self.violation = Some(format!("out of order: {first:?} before {second:?}"));
                         return;
                     }
                 }
@@ -188,7 +192,8 @@ impl World {
         }
     }
 
-    /// Where a node's Sessions send what is asked of a partition: one of its Buckets, or a node.
+    /// Returns the destination to which a node's Sessions send a partition's operations: a local
+    /// Bucket or another node.
     fn route(&self, node: usize, id: PartitionId) -> usize {
         match (self.leader(node, id), self.home(node, id)) {
             (leader, Actor::Bucket(_, bucket)) if leader == node => DATA + bucket,
@@ -196,7 +201,7 @@ impl World {
         }
     }
 
-    fn ask_destination(
+    fn send_to_destination(
         &mut self,
         number: usize,
         destination: usize,
@@ -205,24 +210,24 @@ impl World {
         redirected: Option<Vec<u32>>,
     ) {
         let node = self.pipelines[number].node;
-        self.names += 1;
-        let exchange = Exchange { node, name: self.names };
+        self.last_id += 1;
+        let request_id = SessionRequestId { node, name: self.last_id };
         let at = if to < DATA { to } else { node };
-        let asked = Asked { destination, at, batch: batch.clone(), redirected };
-        self.pipelines[number].waiting.insert(exchange, asked);
+        let asked = SentBatch { destination, at, batch: batch.clone(), redirected };
+        self.pipelines[number].waiting.insert(request_id, asked);
         let from = Actor::Session(node);
         if to >= DATA {
-            let execute = Message::Execute(Asker::Session(exchange), batch);
+            let execute = Message::Execute(SimRequester::Session(request_id), batch);
             self.send(from, Actor::Bucket(node, to - DATA), execute);
         } else if self.is_down(node, to) {
             let replies = self.unreachable(&batch);
-            self.send(from, from, Message::Landed(exchange, replies));
+            self.send(from, from, Message::SessionResponse(request_id, replies));
         } else {
-            self.send(from, Actor::Peer(to), Message::Asked(exchange, batch));
+            self.send(from, Actor::Peer(to), Message::RemoteBatch(request_id, batch));
         }
     }
 
-    /// The replies to operations that cannot be sent.
+    /// Returns the replies for operations whose destination is unreachable.
     fn unreachable(&self, batch: &Batch) -> Replies {
         let mut replies = Replies::default();
         for (index, head) in batch.heads().enumerate() {
@@ -235,16 +240,21 @@ impl World {
         replies
     }
 
-    /// A node is asked by another one.
-    pub(super) fn on_asked(&mut self, node: usize, exchange: Exchange, batch: Batch) {
-        self.names += 1;
-        let name = self.names;
-        let shares = round::spread(&batch, |op| self.bucket_of(node, op));
+    /// Splits a batch from another node among this node's Buckets.
+    pub(super) fn on_remote_batch(
+        &mut self,
+        node: usize,
+        request_id: SessionRequestId,
+        batch: Batch,
+    ) {
+        self.last_id += 1;
+        let name = self.last_id;
+        let shares = round::split(&batch, |op| self.bucket_of(node, op));
         let waiting = shares.keys().copied().collect();
-        let split = Split { node, exchange, batch, waiting, done: BTreeMap::new() };
+        let split = Split { node, request_id, batch, waiting, done: BTreeMap::new() };
         self.splits.insert(name, split);
         for (bucket, share) in shares {
-            let execute = Message::Execute(Asker::Split(name), share);
+            let execute = Message::Execute(SimRequester::Split(name), share);
             self.send(Actor::Peer(node), Actor::Bucket(node, bucket), execute);
         }
     }
@@ -256,17 +266,27 @@ impl World {
         }
     }
 
-    /// A Bucket answers its asker.
-    pub(super) fn answer(&mut self, node: usize, index: usize, asker: Asker, replies: Replies) {
+    /// Returns a Bucket's replies to the requester.
+    pub(super) fn answer(
+        &mut self,
+        node: usize,
+        index: usize,
+        requester: SimRequester,
+        replies: Replies,
+    ) {
         let from = Actor::Bucket(node, index);
-        match asker {
-            Asker::Client(request) => {
+        match requester {
+            SimRequester::Client(request) => {
                 self.send(from, Actor::Client(request), Message::Replied(request, replies));
             }
-            Asker::Session(exchange) => {
-                self.send(from, Actor::Session(node), Message::Landed(exchange, replies));
+            SimRequester::Session(request_id) => {
+                self.send(
+                    from,
+                    Actor::Session(node),
+                    Message::SessionResponse(request_id, replies),
+                );
             }
-            Asker::Split(name) => {
+            SimRequester::Split(name) => {
                 let Some(split) = self.splits.get_mut(&name) else { return };
                 split.waiting.remove(&index);
                 split.done.insert(index, replies);
@@ -276,33 +296,38 @@ impl World {
                 let Some(split) = self.splits.remove(&name) else { return };
                 let place = |op: &Op<'_>| self.bucket_of(node, op);
                 let replies = round::gather::<Lists>(&split.batch, place, &split.done);
-                let to = Actor::Session(split.exchange.node);
-                self.send(Actor::Peer(node), to, Message::Landed(split.exchange, replies));
+                let to = Actor::Session(split.request_id.node);
+                self.send(
+                    Actor::Peer(node),
+                    to,
+                    Message::SessionResponse(split.request_id, replies),
+                );
             }
         }
     }
 
-    /// A Session has an answer.
-    pub(super) fn on_landed(&mut self, exchange: Exchange, replies: Replies) {
-        let waits = |pipeline: &Pipeline| pipeline.waiting.contains_key(&exchange);
+    /// Handles the response to a Session's request.
+    pub(super) fn on_session_response(&mut self, request_id: SessionRequestId, replies: Replies) {
+        let waits = |pipeline: &Pipeline| pipeline.waiting.contains_key(&request_id);
         let Some(number) = self.pipelines.iter().position(waits) else { return };
         let pipeline = &mut self.pipelines[number];
-        let Some(asked) = pipeline.waiting.remove(&exchange) else { return };
+        let Some(asked) = pipeline.waiting.remove(&request_id) else { return };
         let share = &mut pipeline.shares[asked.destination];
         match (asked.redirected, &mut share.redirect) {
             (Some(indices), Some(redirect)) => redirect.take(&indices, &replies),
             _ => share.replies = replies,
         }
         let destination = asked.destination;
-        let is_awaited = |asked: &Asked| asked.destination == destination;
+        let is_awaited = |asked: &SentBatch| asked.destination == destination;
         if !pipeline.waiting.values().any(is_awaited) {
-            self.land(number, destination);
+            self.complete_batch(number, destination);
         }
     }
 
-    /// All answers to the batch of a lane are there.
-    fn land(&mut self, number: usize, lane: usize) {
-        self.settle_share(number, lane);
+    /// Completes a destination's batch after all responses have arrived, unless some operations
+    /// must be redirected.
+    fn complete_batch(&mut self, number: usize, lane: usize) {
+        self.resolve_redirects(number, lane);
         let pipeline = &mut self.pipelines[number];
         if pipeline.waiting.values().any(|asked| asked.destination == lane) {
             return;
@@ -311,14 +336,14 @@ impl World {
         let (batch, replies) =
             (std::mem::take(&mut share.batch), std::mem::take(&mut share.replies));
         if let Some(flight) = &mut pipeline.flight {
-            let is_left = flight.take_back(lane, batch, replies);
+            let is_left = flight.complete_batch(lane, batch, replies);
             self.counts[0] += u64::from(is_left);
-            self.fly(number);
+            self.advance_pipeline(number);
         }
     }
 
-    /// Asks again for what was asked of a node that does not lead it.
-    fn settle_share(&mut self, number: usize, destination: usize) {
+    /// Resends the operations that reached a non-leader, or merges the replies if none remain.
+    fn resolve_redirects(&mut self, number: usize, destination: usize) {
         let node = self.pipelines[number].node;
         let share = &mut self.pipelines[number].shares[destination];
         if share.redirect.is_none() && !share.replies.not_leader.is_empty() {
@@ -327,31 +352,31 @@ impl World {
         }
         let Some(mut redirect) = share.redirect.take() else { return };
         share.turns += 1;
-        if share.turns > TURNS_MAX {
+        if share.turns > REDIRECTS_MAX {
             redirect.give_up(&share.batch, |id, reply| {
                 Lists::refuse(&Refusal::NoLeader(id), reply);
             });
         }
-        if redirect.is_over() {
+        if redirect.is_done() {
             share.replies = redirect.finish::<Lists>(&share.batch, &share.replies);
             return;
         }
         let batch = share.batch.clone();
-        let shares = redirect.shares(&batch, |id| self.route(node, id));
+        let shares = redirect.take_by_destination(&batch, |id| self.route(node, id));
         self.pipelines[number].shares[destination].redirect = Some(redirect);
         for (to, (indices, batch)) in shares {
-            self.ask_destination(number, destination, to, batch, Some(indices));
+            self.send_to_destination(number, destination, to, batch, Some(indices));
         }
     }
 
-    /// What a node has asked of another one, which it has lost, is not answered any more.
-    pub(super) fn lose_exchanges(&mut self, node: usize, other: usize) {
+    /// Fails the requests that `node` has in flight to `other`, after their link was lost.
+    pub(super) fn fail_requests_to(&mut self, node: usize, other: usize) {
         let mut lost = Vec::new();
         for pipeline in self.pipelines.iter().filter(|pipeline| pipeline.node == node) {
             let there = pipeline.waiting.iter().filter(|(_, asked)| asked.at == other);
-            lost.extend(there.map(|(exchange, asked)| (*exchange, asked.batch.clone())));
+            lost.extend(there.map(|(request_id, asked)| (*request_id, asked.batch.clone())));
         }
-        for (exchange, batch) in lost {
+        for (request_id, batch) in lost {
             let unknown = |access: Access, reply: &mut Vec<u8>| {
                 reply.extend_from_slice(match access {
                     Access::Read => b"refused",
@@ -359,11 +384,11 @@ impl World {
                 });
             };
             let replies = round::lost::<Lists>(&batch, unknown);
-            self.on_landed(exchange, replies);
+            self.on_session_response(request_id, replies);
         }
     }
 
-    /// A node has died, and its Sessions with it.
+    /// Terminates the Sessions of a crashed node. Their open requests get an unknown outcome.
     pub(super) fn end_sessions(&mut self, node: usize) {
         for number in 0..self.pipelines.len() {
             let pipeline = &mut self.pipelines[number];
@@ -378,5 +403,5 @@ impl World {
     }
 }
 
-/// Destinations: the nodes with partitions, then the Buckets of the Session's own node.
+/// The number of destinations: the data nodes, followed by the Buckets of the Session's own node.
 const NODES_AND_BUCKETS: usize = DATA + 3;

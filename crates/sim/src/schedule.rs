@@ -1,22 +1,23 @@
-//! Schedules by a seed: which message is delivered next, which link breaks, which node dies.
+//! Random schedules. A seed determines which message is delivered next, which link breaks and which
+//! node crashes.
 
 use super::clients::Outcome;
 use super::disk::sync_ms;
 use super::network::{Actor, to_clients};
-use super::world::{DATA, KEYS, Kind, NODES, PARTITIONS, World, partition_of};
+use super::world::{DATA, KEYS, NODES, PARTITIONS, World, WorldKind, partition_of};
 use quorate_testkit::lists::{
-    APPEND, APPEND_ALONE, APPEND_AS_ONE, APPEND_IF_EVEN, APPEND_IN_TXN, APPEND_REST_IF_EVEN,
-    APPEND_STEPWISE, ASK_IF_EVEN, READ, READ_AND_APPEND,
+    APPEND, APPEND_AS_ONE, APPEND_EXCLUSIVE, APPEND_IF_EVEN, APPEND_IN_TXN, APPEND_REST_IF_EVEN,
+    APPEND_STEPWISE, CONDITIONAL_IF_EVEN, READ, READ_AND_APPEND,
 };
 use std::collections::{BTreeSet, VecDeque};
 
-/// The most that a schedule delays a message: a link that is slower is taken for broken.
+/// The maximum delay of a message, in ms. A slower link would be treated as broken.
 const SLOW_MS: usize = 3_000;
 
-/// A disk that takes longer hangs: an election timeout.
+/// The sync duration above which a disk counts as hung, in ms. It equals an election timeout.
 const HUNG_MS: u64 = 500;
 
-/// The most that a schedule stops a machine: longer than any election timeout.
+/// The maximum pause of a machine, in ms. It exceeds every election timeout.
 const STOP_MS: usize = 2_000;
 
 pub(super) struct Rng(pub(super) u64);
@@ -37,29 +38,29 @@ impl Rng {
 }
 
 impl World {
-    fn new(seed: u64, kind: Kind) -> World {
+    fn new(seed: u64, kind: WorldKind) -> World {
         let arbiters = 1 + (seed % 3) as usize;
         World::placed(seed, kind, PARTITIONS as u16, arbiters)
     }
 
-    /// Asks for so many requests, heals all links and looks at what has come of it.
+    /// Runs `requests` requests under random faults, then heals all links and checks the result.
     fn run(&mut self, requests: usize) -> Result<(), String> {
         while self.requests.len() < requests {
             let open = self.requests.iter().filter(|r| r.outcome == Outcome::Open).count();
             if open < 8 && self.rng.one_in(6) {
                 match self.rng.one_in(4) {
-                    true => self.ask_many(),
-                    false => self.ask(),
+                    true => self.submit_random_pipeline(),
+                    false => self.submit_random(),
                 }
             }
             self.faults();
             self.step();
         }
-        self.calm_down()
+        self.heal_and_check()
     }
 
-    /// The same with bursts, and with fewer faults and rivals: a bundle has only one attempt. Tells
-    /// how many transactions were committed in bundles.
+    /// Like `run`, with bursts of transactions. Faults and contention are rarer, because a group
+    /// commit has only one attempt. Returns the number of transactions committed in groups.
     fn run_bursts(&mut self, requests: usize) -> Result<u64, String> {
         let count =
             |world: &World| world.coordinators.iter().map(|one| one.counts().bundled).sum::<u64>();
@@ -68,8 +69,8 @@ impl World {
             let open = self.requests.iter().filter(|r| r.outcome == Outcome::Open).count();
             if open < 8 && self.rng.one_in(20 + 100 * open) {
                 match self.rng.one_in(2) {
-                    true => self.ask_in_a_burst(),
-                    false => self.ask(),
+                    true => self.submit_random_burst(),
+                    false => self.submit_random(),
                 }
             }
             if self.rng.one_in(6) {
@@ -79,10 +80,10 @@ impl World {
             self.step();
             bundled += count(self).saturating_sub(before);
         }
-        self.calm_down().map(|()| bundled)
+        self.heal_and_check().map(|()| bundled)
     }
 
-    fn calm_down(&mut self) -> Result<(), String> {
+    fn heal_and_check(&mut self) -> Result<(), String> {
         for (one, other) in std::mem::take(&mut self.cut) {
             self.cut.insert((one, other));
             self.heal(one, other);
@@ -92,31 +93,32 @@ impl World {
         }
         for _ in 0..60_000 {
             self.step();
-            if self.is_at_rest() {
+            if self.is_quiescent() {
                 return self.check();
             }
         }
-        Err(self.unrest())
+        Err(self.describe_pending())
     }
 
     fn step(&mut self) {
         self.step += 1;
-        // Groups talk much: their messages must not take longer than their leases last.
+        // Raft sends many messages, so use smaller time steps. Otherwise leases would expire before
+        // delivery.
         self.now += self.rng.roll(if self.kind.replicates() { 2 } else { 8 }) as u64;
-        self.go_on();
+        self.resume_if_due();
         self.end_syncs();
         let ready: Vec<(Actor, Actor)> = self
             .queues
             .iter()
             .filter(|(pair, queue)| !queue.is_empty() && !self.is_slow(**pair))
-            .filter(|(pair, _)| self.goes(pair.1.node()))
+            .filter(|(pair, _)| self.is_running(pair.1.node()))
             .map(|(pair, _)| *pair)
             .collect();
         let busy: Vec<usize> = (0..DATA)
-            .filter(|node| self.disks[*node].wants_sync() && self.goes(Some(*node)))
+            .filter(|node| self.disks[*node].wants_sync() && self.is_running(Some(*node)))
             .collect();
         if !busy.is_empty() && (ready.is_empty() || self.rng.one_in(4)) {
-            // Some node's disk begins to sync all that was written to it.
+            // Start a sync on a random node that has unsynced writes.
             let node = busy[self.rng.roll(busy.len())];
             let until = self.now + sync_ms(&mut self.clock_rng);
             self.counts[1] += u64::from(until > self.now + HUNG_MS);
@@ -126,10 +128,10 @@ impl World {
         if ready.is_empty() || self.rng.one_in(12) {
             let node = self.rng.roll(NODES);
             self.now += if self.kind.replicates() { 10 } else { 40 };
-            for node in (0..DATA).filter(|node| self.goes(Some(*node))).collect::<Vec<_>>() {
-                self.with_bucket(node, |bucket, now, _| bucket.beat(now));
+            for node in (0..DATA).filter(|node| self.is_running(Some(*node))).collect::<Vec<_>>() {
+                self.with_bucket(node, |bucket, now, _| bucket.tick_raft(now));
             }
-            if self.goes(Some(node)) {
+            if self.is_running(Some(node)) {
                 self.tick(node);
             }
             return;
@@ -140,16 +142,17 @@ impl World {
         }
     }
 
-    /// Breaks links, mends them, slows them down, suspects and kills nodes; mostly nothing.
+    /// Occasionally injects a fault: cuts, heals or slows a link, makes a clock jump, or suspects,
+    /// pauses or crashes a node.
     fn faults(&mut self) {
         if self.stopped.is_some() {
             return;
         }
-        if self.kind == Kind::Replicated && self.clock_rng.one_in(1_000) {
+        if self.kind == WorldKind::Replicated && self.clock_rng.one_in(1_000) {
             let node = self.clock_rng.roll(NODES);
             let ms = self.clock_rng.roll(STOP_MS) as u64;
             let is_virtual = self.clock_rng.one_in(2);
-            self.stop(node, ms, is_virtual);
+            self.pause_machine(node, ms, is_virtual);
             return;
         }
         if self.rng.one_in(60) {
@@ -193,13 +196,13 @@ impl World {
         }
         if self.clock_rng.one_in(100) {
             let node = self.clock_rng.roll(NODES);
-            self.clocks[node].set(&mut self.clock_rng);
+            self.clocks[node].jump(&mut self.clock_rng);
         }
         if self.rng.one_in(150) {
             let node = match self.kind {
-                Kind::Single => DATA + self.rng.roll(2),
-                Kind::Lossy => self.rng.roll(DATA),
-                Kind::Replicated | Kind::Mixed => self.rng.roll(NODES),
+                WorldKind::Single => DATA + self.rng.roll(2),
+                WorldKind::Lossy => self.rng.roll(DATA),
+                WorldKind::Replicated | WorldKind::Mixed => self.rng.roll(NODES),
             };
             self.kill(node);
         }
@@ -210,8 +213,8 @@ impl World {
         self.crash(node, late, None);
     }
 
-    /// A client sends a node some commands at once, most of them on one key.
-    fn ask_many(&mut self) {
+    /// Sends a random pipeline to a node. Most of its commands have one key.
+    fn submit_random_pipeline(&mut self) {
         let node = self.rng.roll(NODES);
         let count = 2 + self.rng.roll(11);
         let has_spreads = self.clock_rng.one_in(2);
@@ -224,21 +227,22 @@ impl World {
             (keys, code)
         });
         let asked: Vec<_> = asked.collect();
-        self.ask_together(node, &asked);
+        self.submit_pipeline(node, &asked);
     }
 
-    fn ask_in_a_burst(&mut self) {
-        // Two keys in each of two partitions, and now and then a third partition.
+    fn submit_random_burst(&mut self) {
+        // Each transaction picks one of two keys in each of two partitions, and sometimes adds a
+        // third partition.
         let asked = [(); 4].map(|()| {
             let mut keys = vec![PARTITIONS * self.rng.roll(2), PARTITIONS * self.rng.roll(2) + 1];
             keys.extend(self.rng.one_in(4).then_some(2));
             (keys, [APPEND, READ_AND_APPEND][self.rng.roll(2)])
         });
         let node = self.rng.roll(NODES);
-        self.ask_at_once(node, &asked);
+        self.submit_burst(node, &asked);
     }
 
-    fn ask(&mut self) {
+    fn submit_random(&mut self) {
         let count = [1, 2, 2, 3, 4][self.rng.roll(5)];
         let mut keys = BTreeSet::new();
         while keys.len() < count {
@@ -253,21 +257,22 @@ impl World {
             READ_AND_APPEND if alone => READ,
             APPEND_REST_IF_EVEN if keys.len() == 1 => READ,
             APPEND if self.clock_rng.one_in(4) => APPEND_STEPWISE,
-            APPEND if !alone && self.clock_rng.one_in(4) => APPEND_ALONE,
+            APPEND if !alone && self.clock_rng.one_in(4) => APPEND_EXCLUSIVE,
             APPEND if self.clock_rng.one_in(6) => APPEND_AS_ONE,
             APPEND if alone && self.clock_rng.one_in(2) => APPEND_IN_TXN,
-            APPEND_IF_EVEN if !alone && self.clock_rng.one_in(2) => ASK_IF_EVEN,
+            APPEND_IF_EVEN if !alone && self.clock_rng.one_in(2) => CONDITIONAL_IF_EVEN,
             code => code,
         };
         let node = self.rng.roll(NODES);
-        self.ask_for(&keys, code, node, &[]);
+        self.submit(&keys, code, node, &[]);
     }
 }
 
 const SEEDS: u64 = 400;
 const REPLICATED_SEEDS: u64 = 100;
 
-/// The first so many, or others as `QUORATE_SEEDS=400..2000` says.
+/// Returns the first `count` seeds, or the range in the environment, such as
+/// `QUORATE_SEEDS=400..2000`.
 fn seeds(count: u64) -> std::ops::Range<u64> {
     let asked = std::env::var("QUORATE_SEEDS").ok().and_then(|seeds| {
         let (from, to) = seeds.split_once("..")?;
@@ -276,7 +281,7 @@ fn seeds(count: u64) -> std::ops::Range<u64> {
     asked.unwrap_or(0..count)
 }
 
-pub(super) fn hunt(seeds: std::ops::Range<u64>, kind: Kind) -> Result<(), (u64, String)> {
+pub(super) fn run_seeds(seeds: std::ops::Range<u64>, kind: WorldKind) -> Result<(), (u64, String)> {
     for seed in seeds {
         World::new(seed, kind).run(60).map_err(|violation| (seed, violation))?;
     }
@@ -284,38 +289,38 @@ pub(super) fn hunt(seeds: std::ops::Range<u64>, kind: Kind) -> Result<(), (u64, 
 }
 
 #[test]
-fn every_schedule_is_strictly_serialisable_and_comes_to_rest() {
-    if let Err((seed, violation)) = hunt(seeds(SEEDS), Kind::Single) {
+fn every_schedule_is_strictly_serialisable_and_quiesces() {
+    if let Err((seed, violation)) = run_seeds(seeds(SEEDS), WorldKind::Single) {
         panic!("seed {seed}: {violation}");
     }
 }
 
 #[test]
-fn lost_partitions_leave_no_lock_and_no_half() {
-    if let Err((seed, violation)) = hunt(seeds(SEEDS), Kind::Lossy) {
+fn lost_partitions_leave_no_locks_or_partial_writes() {
+    if let Err((seed, violation)) = run_seeds(seeds(SEEDS), WorldKind::Lossy) {
         panic!("seed {seed}: {violation}");
     }
 }
 
 #[test]
-fn replicated_partitions_lose_nothing_whoever_dies() {
-    if let Err((seed, violation)) = hunt(seeds(REPLICATED_SEEDS), Kind::Replicated) {
+fn replicated_partitions_survive_any_crash() {
+    if let Err((seed, violation)) = run_seeds(seeds(REPLICATED_SEEDS), WorldKind::Replicated) {
         panic!("seed {seed}: {violation}");
     }
 }
 
 #[test]
-fn transactions_of_caches_and_replicated_partitions_are_whole_in_the_latter() {
-    if let Err((seed, violation)) = hunt(seeds(REPLICATED_SEEDS), Kind::Mixed) {
+fn mixed_transactions_are_atomic_on_replicated_partitions() {
+    if let Err((seed, violation)) = run_seeds(seeds(REPLICATED_SEEDS), WorldKind::Mixed) {
         panic!("seed {seed}: {violation}");
     }
 }
 
 #[test]
-fn bundles_are_strictly_serialisable_whoever_dies() {
+fn group_commits_are_strictly_serialisable_under_crashes() {
     let mut bundled = 0;
     for seed in seeds(REPLICATED_SEEDS) {
-        let mut world = World::new(seed, Kind::Replicated);
+        let mut world = World::new(seed, WorldKind::Replicated);
         bundled +=
             world.run_bursts(60).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
     }
@@ -323,12 +328,13 @@ fn bundles_are_strictly_serialisable_whoever_dies() {
     assert!(bundled >= 400, "{bundled}");
 }
 
-/// A simulation in which nothing happens finds nothing.
+/// Checks that the schedules actually inject these faults, because a simulation without faults
+/// finds no bugs.
 #[test]
-fn replies_are_cut_disks_hang_and_machines_stop() {
+fn schedules_truncate_batches_hang_disks_and_pause_machines() {
     let mut counts = [0; 3];
     for seed in 0..REPLICATED_SEEDS {
-        let mut world = World::new(seed, Kind::Replicated);
+        let mut world = World::new(seed, WorldKind::Replicated);
         world.run(60).unwrap();
         counts.iter_mut().zip(world.counts).for_each(|(count, more)| *count += more);
     }

@@ -1,19 +1,22 @@
-//! Single transactions, struck at every step.
+//! Exhaustive fault injection: one transaction, with a node fault at every step.
 //!
-//! A step is a message delivered or a disk synced. Nothing is left to chance here: messages go round
-//! by round, a round takes a millisecond and ends with a sync of every disk that has something to
-//! sync. So a run without faults tells how many steps there are, and the same run is repeated for
-//! every step, node and fault: before the first step, between each two, and after the last. What
-//! is struck between two steps is struck just after the one and just before the other.
+//! A step is one delivered message or one disk sync. There is no randomness. Messages are delivered
+//! in rounds of one millisecond, and each round ends by syncing every disk with unsynced writes.
 //!
-//! Whatever is done to one node, the following holds: a transaction is whole, as its client was
-//! told; the replicas are alike; no lock, intent or outcome is left, and the next transaction over
-//! the same keys gets through. And whenever a Coordinator dies, its locks are gone as soon as the
-//! participants have asked their primary, which they do [`RESOLVE_AFTER_MS`] later.
+//! A run without faults counts the steps. The run is then repeated for every node, fault and
+//! position: before the first step, between any two, and after the last.
+//!
+//! After any fault of one node, these properties must hold:
+//!
+//! - The transaction is atomic, and its outcome matches the client's reply.
+//! - The replicas agree.
+//! - No lock, intent or outcome record remains, and the next transaction on the same keys succeeds.
+//! - If a Coordinator crashes, its locks are released as soon as the participants query the
+//!   primary, [`RESOLVE_AFTER_MS`] later.
 
 use super::clients::Outcome;
 use super::network::Actor;
-use super::world::{DATA, Kind, NODES, World, partition_of};
+use super::world::{DATA, NODES, World, WorldKind, partition_of};
 use quorate_base::ids::PartitionId;
 use quorate_base::rules::{Rule, broken};
 use quorate_batch::OpCode;
@@ -23,40 +26,43 @@ use quorate_testkit::lists::{
 };
 use std::collections::VecDeque;
 
-/// Partitions 0, 1 and 2, led by the nodes of the same numbers.
+/// The number of partitions. Node `n` leads partition `n`.
 const PLACED: u16 = 3;
-/// Neither of them has partitions.
+/// The coordinating node. Neither it nor `BYSTANDER` has partitions.
 pub(super) const COORDINATOR: usize = 3;
 pub(super) const BYSTANDER: usize = 4;
 
-/// As in the actors: groups and Coordinators are woken by every beat, the others by every fourth.
-const BEAT_MS: u64 = 25;
-/// When a peer is suspected that does not answer.
+/// The tick interval in ms. As in the actors, raft groups and Coordinators run on every tick, and
+/// the other cores on every fourth.
+const TICK_MS: u64 = 25;
+/// The time after which an unresponsive peer is suspected, in ms.
 const SUSPECT_MS: u64 = 600;
-/// So long after that the locks of a suspected Coordinator are gone: its participants have asked
-/// their primary, which is led by others.
+/// The time from suspecting a Coordinator to the release of its locks, in ms. The participants
+/// query the primary, whose leader is on another node.
 const RELEASE_MS: u64 = 1_000;
-/// When a peer counts as lost that says nothing.
+/// The time after which a silent peer counts as lost, in ms.
 const SILENCE_MS: u64 = 3_000;
 const AWAY_MS: u64 = 5_000;
-/// A pause that no peer takes for a loss, though it is suspected and groups elect others meanwhile.
+/// The duration of a short pause, in ms. Peers suspect the node and elect new leaders, but keep
+/// their links.
 const PAUSE_MS: u64 = 2_500;
-/// A pause past every timeout.
+/// The duration of a pause that exceeds every timeout, in ms.
 const LONG_PAUSE_MS: u64 = 8_000;
-/// The longest a group takes to elect a leader: a follower's timeout, twice.
+/// The maximum time to elect a leader, in ms: twice a follower's timeout.
 const ELECTION_MS: u64 = 2_000;
-/// Whatever happened, a run has come to rest so long after it.
-pub(super) const REST_MS: u64 = 30_000;
+/// The maximum time from any fault until the cluster is quiescent, in ms.
+pub(super) const QUIESCE_MS: u64 = 30_000;
 
-/// What happens to a node.
+/// A fault of one node.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
-    /// Killed and started again. `heard`: what it had sent still arrives; `kept`: what it had
-    /// written is on its disk, though the sync did not return.
+    /// The node crashes and restarts. With `heard`, its messages in flight still arrive. With
+    /// `kept`, its unsynced writes survive. With `away`, it stays unreachable for [`AWAY_MS`].
     Killed { heard: bool, kept: bool, away: bool },
-    /// It and the others lose each other for [`AWAY_MS`].
+    /// The node is partitioned from all others for [`AWAY_MS`].
     CutOff,
-    /// It does nothing for so long; what it was sent meanwhile it gets then.
+    /// The node is paused for `ms` milliseconds, and then receives the messages sent to it
+    /// meanwhile.
     Paused { ms: u64 },
 }
 
@@ -69,21 +75,21 @@ const FAULTS: [Fault; 6] = [
     Fault::Paused { ms: LONG_PAUSE_MS },
 ];
 
-/// A transaction.
+/// The transaction under test.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Story {
+pub(super) struct TxnScenario {
     code: OpCode,
     keys: &'static [usize],
-    /// The node that coordinates it.
+    /// The coordinating node.
     at: usize,
-    /// Whether its first key is watched.
+    /// Whether the first key is watched.
     watched: bool,
-    /// Whether it counts as too large for direct votes.
+    /// Whether the transaction counts as too large for direct votes.
     is_large: bool,
     rival: Rival,
 }
 
-/// What else is asked at the same time.
+/// A concurrent request that conflicts with the transaction under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rival {
     None,
@@ -93,7 +99,7 @@ enum Rival {
     Transaction,
 }
 
-const PLAIN: Story = Story {
+const PLAIN: TxnScenario = TxnScenario {
     code: APPEND,
     keys: &TXN_KEYS,
     at: COORDINATOR,
@@ -102,18 +108,19 @@ const PLAIN: Story = Story {
     rival: Rival::None,
 };
 
-pub(super) const GATHERED: Story = Story { code: APPEND_REST_IF_EVEN, ..PLAIN };
-const DECIDED: Story = Story { code: APPEND_AS_ONE, ..PLAIN };
-const READING: Story = Story { code: READ, rival: Rival::Transaction, ..PLAIN };
-const WATCHED: Story = Story { watched: true, ..PLAIN };
-pub(super) const OVERTAKEN: Story = Story { rival: Rival::Append, ..WATCHED };
+pub(super) const GATHERED: TxnScenario = TxnScenario { code: APPEND_REST_IF_EVEN, ..PLAIN };
+const DECIDED: TxnScenario = TxnScenario { code: APPEND_AS_ONE, ..PLAIN };
+const READING: TxnScenario = TxnScenario { code: READ, rival: Rival::Transaction, ..PLAIN };
+const WATCHED: TxnScenario = TxnScenario { watched: true, ..PLAIN };
+pub(super) const OVERTAKEN: TxnScenario = TxnScenario { rival: Rival::Append, ..WATCHED };
 
 const TXN_KEYS: [usize; 3] = [0, 1, 2];
 
-/// The transactions that come before the one that is struck: each list holds as many tags.
+/// The number of transactions that run before the one under test. Each list starts with this many
+/// tags.
 const BEFORE: usize = 2;
 
-/// What is next in a round.
+/// One event in a round.
 enum Turn {
     Deliver(Actor, Actor),
     Sync(usize),
@@ -126,21 +133,22 @@ pub(super) struct Run {
     next_beat: u64,
     taken: usize,
     paused: Option<usize>,
-    /// Whose disk answers nothing.
+    /// The node whose disk is hung, if any.
     pub(super) hung: Option<usize>,
-    /// How the struck node gets back, and when; a silence to be noticed before that.
+    /// When the faulty node recovers, and which node that is. `silent` and `suspicious` are the
+    /// times at which it is considered lost and suspected.
     back: Option<(u64, usize)>,
     silent: Option<(u64, usize)>,
     suspicious: Option<(u64, usize)>,
 }
 
 impl Run {
-    /// A cluster at rest, in which some transactions have been.
+    /// Returns a quiescent replicated cluster that has already run a few transactions.
     pub(super) fn new() -> Result<Run, String> {
-        Run::of(Kind::Replicated)
+        Run::of(WorldKind::Replicated)
     }
 
-    /// The same, in which votes go to the Coordinator alone, as those of large transactions do.
+    /// Like `new`, but votes go only to the Coordinator, as they do for large transactions.
     pub(super) fn indirect() -> Result<Run, String> {
         let mut run = Run::new()?;
         run.count_as_large();
@@ -152,18 +160,18 @@ impl Run {
         self.world.coordinators.iter_mut().for_each(|one| one.limit_direct_voters(1));
     }
 
-    pub(super) fn of(kind: Kind) -> Result<Run, String> {
+    pub(super) fn of(kind: WorldKind) -> Result<Run, String> {
         Run::placed(kind, PLACED)
     }
 
-    /// A run with so many partitions.
-    pub(super) fn placed(kind: Kind, placed: u16) -> Result<Run, String> {
+    /// Returns a run with `placed` partitions.
+    pub(super) fn placed(kind: WorldKind, placed: u16) -> Result<Run, String> {
         Run::in_world(World::placed(1, kind, placed, 1))
     }
 
-    /// A run of replicated partitions, with wall clocks that are so far ahead.
+    /// Returns a replicated run whose wall clocks have these offsets, in ms.
     pub(super) fn with_clocks(ahead: [i64; NODES]) -> Result<Run, String> {
-        let mut world = World::placed(1, Kind::Replicated, PLACED, 1);
+        let mut world = World::placed(1, WorldKind::Replicated, PLACED, 1);
         for (clock, ahead) in world.clocks.iter_mut().zip(ahead) {
             clock.ahead = ahead;
         }
@@ -183,24 +191,24 @@ impl Run {
             silent: None,
             suspicious: None,
         };
-        run.settle(REST_MS)?;
+        run.quiesce(QUIESCE_MS)?;
         for _ in 0..BEFORE {
-            run.world.ask_for(&TXN_KEYS, APPEND, BYSTANDER, &[]);
-            run.settle(REST_MS)?;
+            run.world.submit(&TXN_KEYS, APPEND, BYSTANDER, &[]);
+            run.quiesce(QUIESCE_MS)?;
         }
         Ok(run)
     }
 
-    /// Asks for a story's transaction, and for its rival.
-    fn begin(&mut self, story: Story) {
-        if story.is_large {
+    /// Submits the transaction under test and its conflicting request.
+    fn begin(&mut self, scenario: TxnScenario) {
+        if scenario.is_large {
             self.count_as_large();
         }
         let first = TXN_KEYS[0];
         let id = partition_of(first);
-        let leader = self.world.leader(story.at, id);
+        let leader = self.world.leader(scenario.at, id);
         let mut watched = Vec::new();
-        if story.watched {
+        if scenario.watched {
             let mut reply = Vec::new();
             self.world.with_bucket(leader, |bucket, _, _| {
                 let watch = batch(WATCH, id, &[first], 0);
@@ -210,19 +218,19 @@ impl Run {
             });
             watched.push((first, u64::from_le_bytes(reply[..].try_into().unwrap())));
         }
-        self.world.ask_for(story.keys, story.code, story.at, &watched);
-        match story.rival {
+        self.world.submit(scenario.keys, scenario.code, scenario.at, &watched);
+        match scenario.rival {
             Rival::None => {}
-            Rival::Append => self.world.ask_for(&[first], APPEND, leader, &[]),
-            Rival::Transaction => self.world.ask_for(&TXN_KEYS, APPEND, BYSTANDER, &[]),
+            Rival::Append => self.world.submit(&[first], APPEND, leader, &[]),
+            Rival::Transaction => self.world.submit(&TXN_KEYS, APPEND, BYSTANDER, &[]),
         }
         self.taken = 0;
     }
 
-    /// Takes the next step, and whatever time brings before it.
+    /// Runs the next step, after any ticks that are due.
     pub(super) fn step(&mut self) {
         let until = self.world.now + SILENCE_MS;
-        // Where there are no groups, there may be no message.
+        // Bound the loop, because without raft groups there may be no message at all.
         while self.world.now < until {
             if self.world.now >= self.next_beat {
                 self.beat();
@@ -250,7 +258,7 @@ impl Run {
         self.world.step += 1;
     }
 
-    /// A node does nothing until it is resumed.
+    /// Pauses a node until `resume` is called.
     pub(super) fn pause(&mut self, node: usize) {
         self.paused = Some(node);
     }
@@ -280,11 +288,11 @@ impl Run {
     }
 
     fn beat(&mut self) {
-        self.next_beat = self.world.now + BEAT_MS;
+        self.next_beat = self.world.now + TICK_MS;
         self.beats += 1;
-        self.pass();
+        self.apply_due_faults();
         for node in (0..NODES).filter(|node| self.paused != Some(*node)) {
-            self.world.with_bucket(node, |bucket, now, _| bucket.beat(now));
+            self.world.with_bucket(node, |bucket, now, _| bucket.tick_raft(now));
             if self.beats.is_multiple_of(4) {
                 self.world.tick(node);
                 continue;
@@ -296,8 +304,8 @@ impl Run {
         }
     }
 
-    /// Does what is due with a node that was struck.
-    fn pass(&mut self) {
+    /// Applies the due consequences of a fault: suspicion, loss of the links, and recovery.
+    fn apply_due_faults(&mut self) {
         let now = self.world.now;
         let due = |(at, _): &mut (u64, usize)| *at <= now;
         if let Some((_, node)) = self.suspicious.take_if(due) {
@@ -310,7 +318,8 @@ impl Run {
         }
         if let Some((_, node)) = self.silent.take_if(due) {
             for other in others(node) {
-                // What a paused node was sent is in its sockets' buffers; what it sends is not heard.
+                // Cut the link without dropping messages, because a paused node's input stays in
+                // its socket buffers. Its new output is lost.
                 self.world.cut.insert((node.min(other), node.max(other)));
                 self.world.unnoticed.extend([(node, other), (other, node)]);
                 self.world.notice(other, node);
@@ -332,7 +341,7 @@ impl Run {
         }
     }
 
-    fn strike(&mut self, node: usize, fault: Fault) {
+    fn inject_fault(&mut self, node: usize, fault: Fault) {
         let now = self.world.now;
         match fault {
             Fault::Killed { heard, kept, away } => {
@@ -368,7 +377,7 @@ impl Run {
         }
     }
 
-    /// Delivers what a node has sent to clients.
+    /// Delivers the replies that a node has sent to clients.
     fn answer_clients(&mut self, node: usize) {
         let pairs: Vec<(Actor, Actor)> = self.world.queues.keys().copied().collect();
         for (from, to) in pairs {
@@ -383,55 +392,56 @@ impl Run {
         }
     }
 
-    /// Goes on until nothing is left to do, at most for so long.
-    pub(super) fn settle(&mut self, limit_ms: u64) -> Result<(), String> {
+    /// Runs until the cluster is quiescent. Fails after `limit_ms`.
+    pub(super) fn quiesce(&mut self, limit_ms: u64) -> Result<(), String> {
         let until = self.world.now + limit_ms;
         while self.world.now < until {
-            if self.is_at_rest() {
+            if self.is_quiescent() {
                 return Ok(());
             }
             self.step();
         }
-        Err(self.world.unrest())
+        Err(self.world.describe_pending())
     }
 
-    fn is_at_rest(&self) -> bool {
-        // Between two rounds is often enough to ask.
-        self.round.is_empty() && self.back.is_none() && self.world.is_at_rest()
+    fn is_quiescent(&self) -> bool {
+        // Checking between two rounds is frequent enough.
+        self.round.is_empty() && self.back.is_none() && self.world.is_quiescent()
     }
 
-    /// The same for a run whose Coordinator is dead or hangs: its locks must go in time.
-    fn settle_orphans(&mut self, within_ms: u64) -> Result<(), String> {
+    /// Like `quiesce`, for a run whose Coordinator has crashed or hangs. Its locks must be released
+    /// within `within_ms`.
+    fn quiesce_after_coordinator_loss(&mut self, within_ms: u64) -> Result<(), String> {
         let until = self.world.now + within_ms;
         while !self.is_free() {
             if self.world.now > until {
-                return Err(format!("locked too long: {}", self.world.unrest()));
+                return Err(format!("locked too long: {}", self.world.describe_pending()));
             }
             self.step();
         }
-        self.settle(REST_MS)
+        self.quiesce(QUIESCE_MS)
     }
 
-    /// Every partition is led, and its leader holds no lock.
+    /// Returns whether every partition has a leader that holds no locks.
     fn is_free(&self) -> bool {
         (0..self.world.placed).map(PartitionId).all(|id| {
             let replicas = self.world.buckets.iter().flatten().filter_map(|b| b.partition(id));
             let mut led = replicas.filter(|partition| partition.is_led_here());
-            led.any(Partition::is_at_rest)
+            led.any(Partition::is_idle)
         })
     }
 
-    /// Looks on from outside, at a cluster at rest.
-    fn check(&mut self, story: Story) -> Result<(), String> {
-        // Whatever was left behind would be in the way of the next transaction.
+    /// Checks a quiescent cluster from outside.
+    fn check(&mut self, scenario: TxnScenario) -> Result<(), String> {
+        // Any leftover lock or intent would block the next transaction.
         let last = self.world.requests.len();
-        self.world.ask_for(&TXN_KEYS, APPEND, BYSTANDER, &[]);
-        self.settle(SILENCE_MS)?;
+        self.world.submit(&TXN_KEYS, APPEND, BYSTANDER, &[]);
+        self.quiesce(SILENCE_MS)?;
         if self.world.requests[last].outcome != Outcome::Done {
             return Err(format!("nothing gets through: {:?}", self.world.requests[last]));
         }
         let struck = &self.world.requests[BEFORE];
-        if story.watched && struck.outcome == Outcome::Done {
+        if scenario.watched && struck.outcome == Outcome::Done {
             let seen = &struck.seen[&TXN_KEYS[0]];
             if seen.len() != BEFORE + 1 {
                 return Err(format!("done though what it watched has changed: {struck:?}"));
@@ -445,9 +455,9 @@ fn others(node: usize) -> impl Iterator<Item = usize> {
     (0..NODES).filter(move |other| *other != node)
 }
 
-/// How the runs of a story ended.
+/// The outcomes of all runs of one scenario.
 #[derive(Debug, Default)]
-pub(super) struct Tally {
+pub(super) struct ScenarioStats {
     steps: usize,
     cases: usize,
     done: usize,
@@ -456,147 +466,154 @@ pub(super) struct Tally {
     longest_ms: u64,
 }
 
-/// A run without faults: how many steps it takes.
-fn count(story: Story) -> Result<(usize, Outcome), String> {
+/// Runs a scenario without faults, and returns its number of steps and its outcome.
+fn count(scenario: TxnScenario) -> Result<(usize, Outcome), String> {
     let mut run = Run::new()?;
-    run.begin(story);
-    run.settle(REST_MS)?;
+    run.begin(scenario);
+    run.quiesce(QUIESCE_MS)?;
     let steps = run.taken;
-    run.check(story)?;
+    run.check(scenario)?;
     Ok((steps, run.world.requests[BEFORE].outcome.clone()))
 }
 
-/// The run with a node struck after so many steps.
-fn case(story: Story, step: usize, node: usize, fault: Fault) -> Result<(Outcome, u64), String> {
+/// Runs a scenario with one fault after `step` steps. Returns the outcome and the time until
+/// quiescence, in ms.
+fn case(
+    scenario: TxnScenario,
+    step: usize,
+    node: usize,
+    fault: Fault,
+) -> Result<(Outcome, u64), String> {
     let mut run = Run::new()?;
-    run.begin(story);
+    run.begin(scenario);
     while run.taken < step {
         run.step();
     }
-    run.strike(node, fault);
+    run.inject_fault(node, fault);
     let struck = run.world.now;
     match fault {
-        Fault::Killed { .. } if node == story.at => {
-            run.settle_orphans(RESOLVE_AFTER_MS + ELECTION_MS)?;
+        Fault::Killed { .. } if node == scenario.at => {
+            run.quiesce_after_coordinator_loss(RESOLVE_AFTER_MS + ELECTION_MS)?;
         }
-        // It leads nothing, so no leader has to be elected for it.
-        Fault::Paused { .. } | Fault::CutOff if node == story.at && node >= DATA => {
-            run.settle_orphans(SUSPECT_MS + RELEASE_MS)?;
+        // The node leads no partition, so no election is needed.
+        Fault::Paused { .. } | Fault::CutOff if node == scenario.at && node >= DATA => {
+            run.quiesce_after_coordinator_loss(SUSPECT_MS + RELEASE_MS)?;
         }
-        _ => run.settle(REST_MS)?,
+        _ => run.quiesce(QUIESCE_MS)?,
     }
     let took = run.world.now - struck;
-    run.check(story)?;
+    run.check(scenario)?;
     Ok((run.world.requests[BEFORE].outcome.clone(), took))
 }
 
-pub(super) fn strike_everywhere(story: Story) -> Result<Tally, String> {
-    let (steps, _) = count(story).map_err(|violation| format!("without faults: {violation}"))?;
-    let mut tally = Tally { steps, ..Tally::default() };
-    let coordinates =
-        |node: usize| node == story.at || node == BYSTANDER && story.rival == Rival::Transaction;
+pub(super) fn inject_faults_at_every_step(scenario: TxnScenario) -> Result<ScenarioStats, String> {
+    let (steps, _) = count(scenario).map_err(|violation| format!("without faults: {violation}"))?;
+    let mut stats = ScenarioStats { steps, ..ScenarioStats::default() };
+    let coordinates = |node: usize| {
+        node == scenario.at || node == BYSTANDER && scenario.rival == Rival::Transaction
+    };
     for step in 0..=steps {
         for node in (0..NODES).filter(|node| *node < DATA || coordinates(*node)) {
             for fault in FAULTS {
-                // The cores' own assertions find violations too.
-                let ran = std::panic::catch_unwind(|| case(story, step, node, fault));
+                // A failed assertion in a core also counts as a violation.
+                let ran = std::panic::catch_unwind(|| case(scenario, step, node, fault));
                 let ran = ran.unwrap_or_else(|_| Err("an assertion failed".into()));
                 let (outcome, took) = ran.map_err(|violation| {
                     format!("{fault:?} node {node} after step {step} of {steps}: {violation}")
                 })?;
-                tally.cases += 1;
-                tally.longest_ms = tally.longest_ms.max(took);
+                stats.cases += 1;
+                stats.longest_ms = stats.longest_ms.max(took);
                 match outcome {
-                    Outcome::Done => tally.done += 1,
-                    Outcome::Refused => tally.refused += 1,
-                    Outcome::Unknown => tally.unknown += 1,
+                    Outcome::Done => stats.done += 1,
+                    Outcome::Refused => stats.refused += 1,
+                    Outcome::Unknown => stats.unknown += 1,
                     Outcome::Open => {}
                 }
             }
         }
     }
-    Ok(tally)
+    Ok(stats)
 }
 
 #[track_caller]
-fn survives(story: Story) -> Tally {
-    match strike_everywhere(story) {
-        Ok(tally) => {
-            let Tally { steps, cases, done, refused, unknown, longest_ms } = tally;
-            println!("{story:?}: {cases} cases (step, node, fault) of {steps} steps");
+fn survives(scenario: TxnScenario) -> ScenarioStats {
+    match inject_faults_at_every_step(scenario) {
+        Ok(stats) => {
+            let ScenarioStats { steps, cases, done, refused, unknown, longest_ms } = stats;
+            println!("{scenario:?}: {cases} cases (step, node, fault) of {steps} steps");
             println!("    {done} done, {refused} refused, {unknown} unknown");
             println!("    at rest after {longest_ms} ms at most");
-            tally
+            stats
         }
-        Err(violation) => panic!("{story:?}: {violation}"),
+        Err(violation) => panic!("{scenario:?}: {violation}"),
     }
 }
 
 #[test]
-fn a_write_struck_at_any_step_is_whole() {
-    let tally = survives(PLAIN);
-    assert!(tally.done > 0 && tally.unknown > 0, "{tally:?}");
+fn write_is_atomic_under_fault_at_any_step() {
+    let stats = survives(PLAIN);
+    assert!(stats.done > 0 && stats.unknown > 0, "{stats:?}");
 }
 
 #[test]
-fn a_write_coordinated_where_its_primary_is_led_is_whole() {
-    survives(Story { at: 0, ..PLAIN });
+fn write_coordinated_on_primary_node_is_atomic() {
+    survives(TxnScenario { at: 0, ..PLAIN });
 }
 
 #[test]
-fn a_write_whose_votes_only_the_coordinator_counts_is_whole() {
-    survives(Story { is_large: true, ..PLAIN });
+fn write_without_direct_votes_is_atomic() {
+    survives(TxnScenario { is_large: true, ..PLAIN });
 }
 
 #[test]
-fn a_write_that_ends_by_a_decision_is_whole() {
+fn write_committed_by_decision_is_atomic() {
     survives(DECIDED);
 }
 
 #[test]
 fn a_write_of_a_sole_participant_is_applied_once() {
-    survives(Story { code: APPEND_IN_TXN, keys: &[0], rival: Rival::Append, ..PLAIN });
+    survives(TxnScenario { code: APPEND_IN_TXN, keys: &[0], rival: Rival::Append, ..PLAIN });
 }
 
 #[test]
-fn a_gathered_write_struck_at_any_step_is_whole() {
+fn read_modify_write_is_atomic_under_fault_at_any_step() {
     survives(GATHERED);
 }
 
 #[test]
-fn a_read_beside_a_write_sees_all_of_it_or_nothing() {
+fn concurrent_read_sees_all_or_none_of_write() {
     survives(READING);
 }
 
 #[test]
-fn a_watched_write_struck_at_any_step_is_whole() {
+fn watched_write_is_atomic_under_fault_at_any_step() {
     survives(WATCHED);
 }
 
 #[test]
-fn a_write_is_not_executed_over_a_change_of_what_it_watches() {
+fn write_is_not_executed_after_watched_key_changes() {
     survives(OVERTAKEN);
 }
 
 #[test]
 #[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
-fn the_rules_that_guard_against_strikes_are_missed() {
+fn broken_fault_tolerance_rules_are_detected() {
     let guards = [
         (Rule::LocksAreAuthoritative, READING),
         (Rule::UnloggedLocksGoWithCoordinator, GATHERED),
         (Rule::CommitNeedsIntent, DECIDED),
         (Rule::FirstDecisionStands, DECIDED),
         (Rule::PrimaryDrives, PLAIN),
-        (Rule::OldIntentsAsk, PLAIN),
+        (Rule::OldIntentsQueryPrimary, PLAIN),
         (Rule::GrantsWaitForProposed, OVERTAKEN),
     ];
-    for (rule, story) in guards {
-        let struck = broken(rule, || strike_everywhere(story));
+    for (rule, scenario) in guards {
+        let struck = broken(rule, || inject_faults_at_every_step(scenario));
         assert!(struck.is_err(), "nothing noticed the absence of {rule:?}");
     }
 }
 
 #[test]
-fn locks_that_grow_survive_every_blow() {
-    survives(Story { code: APPEND_STEPWISE, rival: Rival::Append, ..PLAIN });
+fn interactive_transaction_survives_fault_at_any_step() {
+    survives(TxnScenario { code: APPEND_STEPWISE, rival: Rival::Append, ..PLAIN });
 }

@@ -1,29 +1,30 @@
-//! A small cluster: the cores of five nodes, wired as the actors wire them.
+//! A simulated cluster: the cores of five nodes, connected as the actors connect them.
 
 use super::clients::Request;
 use super::clocks::Clock;
 use super::disk::Disk;
-use super::faults::Stop;
+use super::faults::MachinePause;
 use super::network::{Actor, Message};
-use super::pipelines::{Asker, Pipeline, Split};
+use super::pipelines::{Pipeline, SimRequester, Split};
 use super::schedule::Rng;
 use quorate_base::ids::Term;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, TxnId};
-use quorate_base::rules::{Rule, kept};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::topology::{Placement, Topology};
-use quorate_consensus::{Group, Recovered, ReplicaId, Setup};
+use quorate_consensus::{Group, GroupConfig, Recovered, ReplicaId};
 use quorate_partition::bucket::{Bucket, Executed, Outbox, Parked};
 use quorate_partition::replica::Replica;
 use quorate_partition::{Partition, PartitionEffect};
 use quorate_testkit::lists::{Lists, hasher};
-use quorate_txn::coordinator::{self, ClientId, Strength, Survives, Transactions};
+use quorate_txn::coordinator::{self, ClientId, DurabilityLevel, Persistence, Transactions};
 use quorate_txn::lock_queue::{self, LockQueue};
-use quorate_txn::protocol::{Decide, ToCoordinator, ToPartition, Verdict};
+use quorate_txn::protocol::{Decide, Decision, ToCoordinator, ToPartition};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// Nodes 0 to 2 hold the partitions, 3 and 4 only coordinate: their death loses no data.
+/// The number of data nodes. Nodes 0 to 2 hold the partitions. Nodes 3 and 4 only coordinate, so
+/// their crashes lose no data.
 pub(super) const DATA: usize = 3;
 pub(super) const NODES: usize = 5;
 pub(super) const PARTITIONS: usize = 6;
@@ -33,12 +34,12 @@ pub(super) fn node_id(node: usize) -> NodeId {
     NodeId(node as u16 + 1)
 }
 
-/// Bytes of replies after which a Bucket leaves the rest of a batch, where a node has one, two or
-/// three: long batches that wait find other faults than short ones that are cut.
+/// The reply size in bytes at which a Bucket truncates a batch, for nodes with one, two and three
+/// Buckets. Long batches that wait expose different bugs from short batches that are truncated.
 const REPLY_BYTES: [usize; 3] = [256, 24, 8];
 
-/// The nodes of each partition: one, or all that have data.
-fn placement(kind: Kind) -> Placement {
+/// Places each partition on one data node or, if it is replicated, on all of them.
+fn placement(kind: WorldKind) -> Placement {
     let copies = |id: usize| if kind.is_replicated(PartitionId(id as u16)) { DATA } else { 1 };
     let nodes = |id: usize| (0..copies(id)).map(move |copy| node_id((id + copy) % DATA));
     Placement::new((0..PARTITIONS).map(|id| nodes(id).collect()).collect())
@@ -48,110 +49,116 @@ pub(super) fn partition_of(key: usize) -> PartitionId {
     PartitionId((key % PARTITIONS) as u16)
 }
 
-/// What the partitions of a world are, and what its nodes suffer.
+/// The replication scheme of a world, and the nodes that may crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    /// One copy each; only nodes without partitions die.
+pub(super) enum WorldKind {
+    /// Unreplicated partitions. Only nodes without partitions crash.
     Single,
-    /// One copy each, lost with its node.
+    /// Unreplicated partitions, whose data is lost when their node crashes.
     Lossy,
-    /// A replica on every data node, all of which may die.
+    /// A replica on every data node. Any node may crash.
     Replicated,
-    /// Every other partition is replicated, the others have one copy, lost with its node.
+    /// Even partitions are replicated. Odd partitions have one replica, which is lost when its node
+    /// crashes.
     Mixed,
 }
 
-impl Kind {
-    /// Whether there are groups.
+impl WorldKind {
+    /// Returns whether any partition is replicated.
     pub(super) fn replicates(self) -> bool {
-        matches!(self, Kind::Replicated | Kind::Mixed)
+        matches!(self, WorldKind::Replicated | WorldKind::Mixed)
     }
 
-    /// Whether a partition is replicated.
+    /// Returns whether a partition is replicated.
     pub(super) fn is_replicated(self, id: PartitionId) -> bool {
         match self {
-            Kind::Single | Kind::Lossy => false,
-            Kind::Replicated => true,
-            Kind::Mixed => id.index().is_multiple_of(2),
+            WorldKind::Single | WorldKind::Lossy => false,
+            WorldKind::Replicated => true,
+            WorldKind::Mixed => id.index().is_multiple_of(2),
         }
     }
 }
 
-/// A cluster, its clients and what is under way between them.
+/// A cluster, its clients and the messages in flight.
 pub(super) struct World {
     pub(super) rng: Rng,
-    /// Real time, which no node knows.
+    /// The real time in ms, which no node can observe.
     pub(super) now: u64,
     pub(super) clocks: [Clock; NODES],
-    /// Of their own, so that clocks change no schedule.
+    /// A separate random generator, so that clock faults do not change a seed's schedule.
     pub(super) clock_rng: Rng,
     pub(super) step: usize,
-    pub(super) lives: [Incarnation; NODES],
-    /// How often each node has died.
-    pub(super) deaths: [u32; NODES],
-    /// How many of the partitions are placed at all.
+    pub(super) incarnations: [Incarnation; NODES],
+    /// The number of crashes of each node.
+    pub(super) crashes: [u32; NODES],
+    /// The number of partitions in use.
     pub(super) placed: u16,
-    /// How many Buckets a data node has.
-    pub(super) arbiters: usize,
-    /// By node: which of its Buckets holds each partition.
+    /// The number of Buckets on each data node.
+    pub(super) buckets_per_node: usize,
+    /// For each node, the index of the Bucket that holds each partition.
     placement: Vec<Vec<Option<usize>>>,
-    /// By node; none where there are no partitions.
+    /// The Buckets of each node. Nodes without partitions have none.
     pub(super) buckets: Vec<Vec<Bucket<Lists>>>,
     pub(super) locks: Vec<LockQueue>,
     pub(super) coordinators: Vec<Transactions<Lists>>,
     pub(super) queues: BTreeMap<(Actor, Actor), VecDeque<Message>>,
-    /// What is delivered late: nothing of it before that time.
+    /// The delayed queues, each with the time before which it delivers nothing.
     pub(super) slow: BTreeMap<(Actor, Actor), u64>,
-    /// Which messages are lost although their links stand.
+    /// Selects messages to drop even though their link is up.
     pub(super) loses: fn(&Message) -> bool,
-    /// Transactions with more voters count as large.
+    /// The maximum number of voters that exchange votes directly.
     pub(super) direct_voters_max: usize,
-    /// Pairs (smaller first) that cannot reach each other.
+    /// The pairs of nodes that cannot reach each other, with the smaller index first.
     pub(super) cut: BTreeSet<(usize, usize)>,
-    /// Nodes that have not noticed yet that another one is out of reach.
+    /// The pairs `(node, other)` in which `node` has not yet detected that `other` is unreachable.
     pub(super) unnoticed: BTreeSet<(usize, usize)>,
-    /// Nodes that suspect another one.
+    /// The pairs `(node, other)` in which `node` suspects `other`.
     pub(super) suspected: BTreeSet<(usize, usize)>,
-    pub(super) parked: BTreeMap<(usize, usize, Parked), Asker>,
+    pub(super) parked: BTreeMap<(usize, usize, Parked), SimRequester>,
     pub(super) early: BTreeMap<(usize, usize, Parked), Replies>,
     pub(super) requests: Vec<Request>,
     pub(super) pipelines: Vec<Pipeline>,
     /// Batches that several Buckets of a node execute.
     pub(super) splits: BTreeMap<u64, Split>,
-    /// Names of exchanges between nodes, and of splits.
-    pub(super) names: u64,
-    /// What a client was told that is no answer to what it asked.
-    pub(super) strange: Option<String>,
-    /// How often something was left and asked for again, a disk hung, a machine stopped.
+    /// The counter that generates ids for Session requests and split batches.
+    pub(super) last_id: u64,
+    /// A violation found during the run: a reply that is malformed or out of order.
+    pub(super) violation: Option<String>,
+    /// The numbers of truncated batches, disk hangs and machine pauses.
     pub(super) counts: [u64; 3],
-    /// The node that does nothing, with its whole machine.
-    pub(super) stopped: Option<Stop>,
-    pub(super) kind: Kind,
-    /// By data node.
+    /// The machine that is currently paused, if any.
+    pub(super) stopped: Option<MachinePause>,
+    pub(super) kind: WorldKind,
+    /// The disk of each data node.
     pub(super) disks: Vec<Disk>,
-    /// By node: who leads each partition, as far as it knows.
+    /// Each node's view of the partitions' leaders.
     pub(super) topologies: Vec<Arc<Topology>>,
-    /// Nodes that have lost what they held of partitions without copies.
+    /// The nodes that have lost the data of their unreplicated partitions.
     pub(super) lost: BTreeSet<usize>,
 }
 
 impl World {
-    /// A world of the first partitions only, with so many Buckets a node.
-    pub(super) fn placed(seed: u64, kind: Kind, placed: u16, arbiters: usize) -> World {
+    /// Creates a world with the first `placed` partitions and `buckets_per_node` Buckets per data node.
+    pub(super) fn placed(
+        seed: u64,
+        kind: WorldKind,
+        placed: u16,
+        buckets_per_node: usize,
+    ) -> World {
         let mut clock_rng = Rng(seed ^ 0x0063_6c6f_636b);
-        let clocks: [Clock; NODES] = std::array::from_fn(|_| Clock::drawn(&mut clock_rng));
+        let clocks: [Clock; NODES] = std::array::from_fn(|_| Clock::random(&mut clock_rng));
         let mut world = World {
             rng: Rng(seed),
             now: 1_000,
             clocks,
             clock_rng,
             step: 0,
-            lives: clocks.map(|clock| Incarnation::default().next(clock.at(1_000).wall)),
-            deaths: [0; NODES],
+            incarnations: clocks.map(|clock| Incarnation::default().next(clock.at(1_000).wall)),
+            crashes: [0; NODES],
             placed,
-            arbiters,
+            buckets_per_node,
             placement: (0..NODES)
-                .map(|node| placement(kind).over_buckets(node_id(node), arbiters))
+                .map(|node| placement(kind).assign_to_buckets(node_id(node), buckets_per_node))
                 .collect(),
             buckets: Vec::new(),
             locks: Vec::new(),
@@ -168,8 +175,8 @@ impl World {
             requests: Vec::new(),
             pipelines: Vec::new(),
             splits: BTreeMap::new(),
-            names: 0,
-            strange: None,
+            last_id: 0,
+            violation: None,
             counts: [0; 3],
             stopped: None,
             kind,
@@ -196,8 +203,8 @@ impl World {
         world
     }
 
-    /// Does something with each of a node's Buckets and carries out what comes of it, as its actor
-    /// does.
+    /// Calls `work` on each of a node's Buckets and executes the resulting effects, as the Bucket
+    /// actor does.
     pub(super) fn with_bucket(
         &mut self,
         node: usize,
@@ -208,7 +215,7 @@ impl World {
         }
     }
 
-    /// The same with one of them.
+    /// Calls `work` on one Bucket and executes the resulting effects.
     pub(super) fn with_bucket_at(
         &mut self,
         node: usize,
@@ -220,36 +227,36 @@ impl World {
         let Some(bucket) = self.buckets[node].get_mut(index) else { return };
         work(bucket, now, &mut out);
         bucket.flush(now, &mut out);
-        self.carry(node, index, out);
+        self.apply_effects(node, index, out);
     }
 
-    /// The Bucket of a node that is told what goes to a partition.
+    /// Returns the Bucket of a node that receives a partition's messages.
     pub(super) fn home(&self, node: usize, id: PartitionId) -> Actor {
         Actor::Bucket(node, self.placement[node][id.index()].unwrap_or(0))
     }
 
-    /// Bytes of replies after which a Bucket leaves the rest of a batch.
+    /// Returns the reply size in bytes at which a Bucket truncates a batch.
     pub(super) fn reply_bytes(&self) -> usize {
-        REPLY_BYTES[self.arbiters - 1]
+        REPLY_BYTES[self.buckets_per_node - 1]
     }
 
-    /// A node's replica of a partition.
+    /// Returns a node's replica of a partition.
     pub(super) fn partition(&self, node: usize, id: PartitionId) -> Option<&Partition<Lists>> {
         self.buckets[node].iter().find_map(|bucket| bucket.partition(id))
     }
 
     pub(super) fn start_buckets(&mut self, node: usize) -> Vec<Bucket<Lists>> {
-        let count = if node < DATA { self.arbiters } else { 0 };
+        let count = if node < DATA { self.buckets_per_node } else { 0 };
         (0..count).map(|index| self.start_bucket(node, index)).collect()
     }
 
-    /// What a process knows when it starts.
+    /// Returns the topology with which a process starts.
     pub(super) fn topology(&self) -> Arc<Topology> {
         Arc::new(Topology::new(Arc::new(placement(self.kind))))
     }
 
     fn start_bucket(&mut self, node: usize, index: usize) -> Bucket<Lists> {
-        let life = self.lives[node];
+        let incarnation = self.incarnations[node];
         let (placed, places) = (self.placed, self.placement[node].clone());
         let here = |id: &PartitionId| places[id.index()] == Some(index);
         let ids = || (0..placed).map(PartitionId).filter(here);
@@ -258,7 +265,7 @@ impl World {
         let tickets = (index as u64) << 48;
         let mut bucket = Bucket::new(
             node_id(node),
-            life,
+            incarnation,
             self.topologies[node].clone(),
             &own,
             hasher(),
@@ -269,37 +276,42 @@ impl World {
         for id in ids().filter(|id| self.kind.is_replicated(*id)).collect::<Vec<_>>() {
             let voters = (0..DATA).map(|node| ReplicaId::new(node_id(node), 1)).collect();
             let seed = self.rng.roll(1 << 30) as u64;
-            let setup = Setup::new(ReplicaId::new(node_id(node), 1), voters, seed);
+            let setup = GroupConfig::new(ReplicaId::new(node_id(node), 1), voters, seed);
             let stored = self.disks[node].stored(id);
             let entries = stored.entries.into_iter().collect();
             let recovered = Recovered { state: stored.state, snapshot: None, entries };
             let group = Group::new(&setup, recovered, self.now(node).mono).unwrap();
             let replica = Replica::new(id, hasher());
-            bucket.place(Partition::replicated(id, node_id(node), life, replica, group));
+            bucket.place(Partition::replicated(id, node_id(node), incarnation, replica, group));
         }
         bucket
     }
 
     pub(super) fn coordinator(&self, node: usize) -> Transactions<Lists> {
-        let life = self.lives[node];
-        let mut coordinator =
-            Transactions::new(node_id(node), life, self.topologies[node].view(), hasher(), 20_000);
+        let incarnation = self.incarnations[node];
+        let mut coordinator = Transactions::new(
+            node_id(node),
+            incarnation,
+            self.topologies[node].view(),
+            hasher(),
+            20_000,
+        );
         coordinator.limit_direct_voters(self.direct_voters_max);
-        let strength = Strength { copies: DATA as u8, survives: Survives::Power };
+        let strength = DurabilityLevel { replicas: DATA as u8, survives: Persistence::Power };
         for id in (0..PARTITIONS as u16).map(PartitionId) {
             if self.kind.is_replicated(id) {
-                coordinator.keep(id, strength);
+                coordinator.set_durability_level(id, strength);
             }
         }
         coordinator
     }
 
-    /// What a node takes for the present moment.
+    /// Returns the current time on a node's clocks.
     pub(super) fn now(&self, node: usize) -> Now {
         self.clocks[node].at(self.now)
     }
 
-    /// The node that `node` takes for a partition's leader.
+    /// Returns the node that `node` believes to be a partition's leader.
     pub(super) fn leader(&self, node: usize, partition: PartitionId) -> usize {
         self.topologies[node].leader(partition).map_or(0, |leader| usize::from(leader.0) - 1)
     }
@@ -310,12 +322,12 @@ impl World {
         }
         let mut effects = Vec::new();
         let now = self.now(node);
-        self.coordinators[node].led(partition, leader, term, now, &mut effects);
+        self.coordinators[node].on_leader_changed(partition, leader, term, now, &mut effects);
         self.txn_effects(node, effects);
     }
 
-    /// Carries out what a Bucket wants done.
-    fn carry(&mut self, node: usize, index: usize, out: Outbox) {
+    /// Executes a Bucket's effects.
+    fn apply_effects(&mut self, node: usize, index: usize, out: Outbox) {
         assert!(out.fatal.is_none(), "{:?}", out.fatal);
         self.complete(node, index, out.completed);
         let from = Actor::Bucket(node, index);
@@ -332,7 +344,7 @@ impl World {
             if leader == node_id(node) {
                 for other in (0..NODES).filter(|other| *other != node) {
                     let leads = Message::Leads(partition, leader, term);
-                    self.send(from, Actor::Book(other), leads);
+                    self.send(from, Actor::Router(other), leads);
                 }
             }
         }
@@ -353,7 +365,7 @@ impl World {
                 PartitionEffect::Locks(message) => {
                     self.send(from, Actor::Locks(node), Message::Locks(message));
                 }
-                // No client of these waits.
+                // Simulated clients use no blocking commands.
                 PartitionEffect::Wake(_) => {}
             }
         }
@@ -366,21 +378,22 @@ impl World {
                 lock_queue::LockEffect::Grant { partition, ticket } => {
                     self.send(from, self.home(node, partition), Message::Grant(partition, ticket));
                 }
-                lock_queue::LockEffect::Wound { txn } if kept(Rule::WoundThroughCoordinator) => {
+                lock_queue::LockEffect::Wound { txn } if enabled(Rule::WoundThroughCoordinator) => {
                     let to = Actor::Coordinator(usize::from(txn.node.0) - 1);
                     self.send(from, to, Message::Coordinator(ToCoordinator::Wound { txn }));
                 }
-                lock_queue::LockEffect::Wound { txn } => self.snatch(node, txn),
+                lock_queue::LockEffect::Wound { txn } => self.steal_locks(node, txn),
             }
         }
     }
 
-    /// What a wound must not do: take the locks from under a transaction.
-    fn snatch(&mut self, node: usize, txn: TxnId) {
+    /// Aborts a wounded transaction's locks without involving its Coordinator. This is deliberately
+    /// wrong, and used only by a mutation test.
+    fn steal_locks(&mut self, node: usize, txn: TxnId) {
         for id in (0..PARTITIONS).filter(|id| id % DATA == node) {
             let id = PartitionId(id as u16);
-            let verdict = Verdict::Abort;
-            let decide = Decide { txn, verdict, primary: id, deciding: false };
+            let decision = Decision::Abort;
+            let decide = Decide { txn, decision, primary: id, deciding: false };
             let message = Message::Partition(id, ToPartition::Decide(decide));
             self.send(Actor::Locks(node), self.home(node, id), message);
         }
@@ -394,8 +407,8 @@ impl World {
                     let to = self.home(self.leader(node, id), id);
                     self.send(from, to, Message::Partition(id, message));
                 }
-                coordinator::TxnEffect::Shown(ClientId(request), txn, shown) => {
-                    let step = self.requests[request as usize].on_shown(txn, shown);
+                coordinator::TxnEffect::KeysLocked(ClientId(request), txn, shown) => {
+                    let step = self.requests[request as usize].on_keys_locked(txn, shown);
                     self.send(from, from, Message::Step(txn, step));
                 }
                 coordinator::TxnEffect::Reply(ClientId(request), ended) => {
@@ -409,12 +422,12 @@ impl World {
     pub(super) fn deliver(&mut self, to: Actor, message: Message) {
         match (to, message) {
             (Actor::Bucket(node, index), message) => self.deliver_to_bucket(node, index, message),
-            (Actor::Peer(node), Message::Asked(exchange, batch)) => {
-                self.on_asked(node, exchange, batch);
+            (Actor::Peer(node), Message::RemoteBatch(exchange, batch)) => {
+                self.on_remote_batch(node, exchange, batch);
             }
-            (Actor::Peer(node), Message::Relay(to, message)) => self.pass_on(node, to, *message),
-            (Actor::Session(_), Message::Landed(exchange, replies)) => {
-                self.on_landed(exchange, replies);
+            (Actor::Peer(node), Message::Relay(to, message)) => self.forward(node, to, *message),
+            (Actor::Session(_), Message::SessionResponse(exchange, replies)) => {
+                self.on_session_response(exchange, replies);
             }
             (Actor::Locks(node), Message::Locks(message)) => {
                 let mut effects = Vec::new();
@@ -422,7 +435,7 @@ impl World {
                 self.locks[node].work(&mut { usize::MAX }, &mut effects);
                 self.lock_effects(node, effects);
             }
-            (Actor::Book(node), Message::Leads(partition, leader, term)) => {
+            (Actor::Router(node), Message::Leads(partition, leader, term)) => {
                 self.learn(node, partition, leader, term);
             }
             (Actor::Coordinator(node), Message::Coordinator(message)) => {
@@ -451,7 +464,9 @@ impl World {
             (Actor::Client(_), Message::Replied(request, replies)) => {
                 self.on_replied(request, replies);
             }
-            (Actor::Client(_), Message::Ended(request, ended)) => self.on_ended(request, ended),
+            (Actor::Client(_), Message::Ended(request, ended)) => {
+                self.on_txn_result(request, ended)
+            }
             (to, message) => panic!("{message:?} for {to:?}"),
         }
     }
@@ -489,7 +504,7 @@ impl World {
         for (parked, _, replies) in completed {
             match self.parked.remove(&(node, index, parked)) {
                 Some(asker) => self.answer(node, index, asker, replies),
-                // Answered in the turn it came in.
+                // The batch completed in the same call that parked it.
                 None => drop(self.early.insert((node, index, parked), replies)),
             }
         }

@@ -1,9 +1,10 @@
-//! A collection while it is edited, small or large.
+//! Mutable access to a collection, whether it is packed or large.
 //!
-//! An operation that changes a collection gets a [`Draft`] of it: the packed bytes of a small one, copied
-//! out of its item and copied back if they have changed, or a large one where it lies. A small one that
-//! outgrows the [`Thresholds`] becomes large on the way. The faces of the types ([`hash`](super::hash) and
-//! its like) edit drafts; [`Tables::edit`](super::tables::Tables::edit) hands them out.
+//! An operation that changes a collection receives a [`Draft`] from
+//! [`Tables::edit`](super::tables::Tables::edit). A packed collection is copied out of its item,
+//! and copied back if it changed. A large collection is edited in place. A packed collection that
+//! outgrows the [`Thresholds`] is converted during the edit. The per-type modules, such as
+//! [`hash`](super::hash), operate on drafts.
 
 use crate::large::Large;
 use crate::stream::BlockSize;
@@ -11,24 +12,27 @@ use crate::tables::KeyHasher;
 use crate::value::{Encoding, ValueType, WrongType};
 use quorate_base::ids::Millis;
 
-/// Up to where collections are small: Redis's settings, by its names and with its defaults.
+/// The size limits for packed collections. They correspond to Redis settings and have the same
+/// defaults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Thresholds {
-    /// `hash-max-listpack-entries`: fields.
+    /// `hash-max-listpack-entries`: the maximum number of fields.
     pub hash_entries: usize,
-    /// `hash-max-listpack-value`: bytes of a field or value.
+    /// `hash-max-listpack-value`: the maximum size of a field name or value, in bytes.
     pub hash_value: usize,
-    /// `list-max-listpack-size`: elements, or if negative a number that stands for bytes.
+    /// `list-max-listpack-size`: the maximum number of elements. A negative value selects a limit
+    /// in bytes.
     pub list_size: i64,
-    /// `set-max-intset-entries`: integers.
+    /// `set-max-intset-entries`: the maximum number of integers.
     pub set_integers: usize,
-    /// `zset-max-listpack-entries`: members.
+    /// `zset-max-listpack-entries`: the maximum number of members.
     pub sorted_set_entries: usize,
-    /// `zset-max-listpack-value`: bytes of a member.
+    /// `zset-max-listpack-value`: the maximum size of a member, in bytes.
     pub sorted_set_value: usize,
-    /// `stream-node-max-bytes`: of a block in a stream; 0 is no limit.
+    /// `stream-node-max-bytes`: the maximum size of a stream block in bytes, or 0 for no limit.
     pub stream_block_bytes: usize,
-    /// `stream-node-max-entries`: of a block in a stream; 0 is no limit.
+    /// `stream-node-max-entries`: the maximum number of entries in a stream block, or 0 for no
+    /// limit.
     pub stream_block_entries: usize,
 }
 
@@ -54,60 +58,61 @@ impl Default for Thresholds {
     }
 }
 
-/// Members of a set that is packed although they are no integers. Redis 7.0 has no such sets.
+/// The maximum number of members in a packed set of non-integers. Redis 7.0 has no such encoding.
 pub const SET_ENTRIES: usize = 128;
-/// Bytes of their longest member.
+/// The maximum size of a member in a packed set, in bytes.
 pub(crate) const SET_VALUE: usize = 64;
 
-/// How a draft is held.
+/// The representation of a collection that is being edited.
 #[derive(Debug)]
 pub enum Form<'e> {
-    /// Small: its encoding and its bytes. An empty collection has none.
+    /// A packed collection: its encoding and bytes. The bytes are empty for an empty collection.
     Packed(Encoding, &'e mut Vec<u8>),
-    /// Large, in its item.
+    /// A large collection, borrowed from its item.
     Large(&'e mut Large),
-    /// It has just become large.
+    /// A collection that became large during this edit.
     Grown(Box<Large>),
 }
 
-/// A collection that is edited.
+/// A collection that is being edited.
 #[derive(Debug)]
 pub struct Draft<'e> {
-    /// How it is held.
+    /// The current representation.
     pub form: Form<'e>,
-    /// Whether it was changed: to be set by whoever does.
+    /// Whether the collection was changed. Code that modifies `form` must set this.
     pub changed: bool,
-    /// Up to where it is small.
+    /// The limits above which a packed collection becomes large.
     pub thresholds: Thresholds,
-    /// The hash of large collections.
+    /// The hasher for large collections.
     pub hasher: KeyHasher,
-    /// The moment of the operation.
+    /// The timestamp of the operation.
     pub now: Millis,
-    /// What was taken out of a large one in one go, to be freed in steps.
-    pub remains: Vec<Box<Large>>,
+    /// Parts that were removed from a large collection in bulk and must be freed incrementally.
+    pub garbage: Vec<Box<Large>>,
 }
 
 impl<'e> Draft<'e> {
-    /// Begins to edit a collection that is held so, under these thresholds, with this hash, now.
+    /// Starts editing `form`. `frame` holds the thresholds, the hasher and the operation's
+    /// timestamp.
     pub(super) fn new(form: Form<'e>, frame: (Thresholds, KeyHasher, Millis)) -> Draft<'e> {
         let (thresholds, hasher, now) = frame;
-        Draft { form, changed: false, thresholds, hasher, now, remains: Vec::new() }
+        Draft { form, changed: false, thresholds, hasher, now, garbage: Vec::new() }
     }
 
-    /// Whether nothing is left: such a collection is removed.
+    /// Returns whether the collection is empty, in which case its key is removed.
     #[inline]
     pub fn is_empty(&self) -> bool {
         match &self.form {
             Form::Packed(Encoding::IntSet, bytes) => bytes.len() <= 1,
             Form::Packed(_, bytes) => matches!(bytes[..], [] | [0, 0, ..]),
-            // A stream without entries has groups.
+            // A stream stays even without entries, because it may have consumer groups.
             Form::Large(Large::Stream(_)) | Form::Grown(_) => false,
             Form::Large(large) => large.is_empty(),
         }
     }
 }
 
-/// Whether a value of this encoding is of the type.
+/// Returns an error unless `encoding` belongs to the type `wanted`.
 pub(super) fn expect(encoding: Encoding, wanted: ValueType) -> Result<(), WrongType> {
     if encoding.value_type() == wanted { Ok(()) } else { Err(WrongType) }
 }

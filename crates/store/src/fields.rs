@@ -1,27 +1,28 @@
-//! Large hashes and sets: fields and members by hash, in small blocks that clones share.
+//! Large hashes and sets, stored in small copy-on-write blocks.
 //!
-//! [`Fields`] is a hash of any size, [`MemberSet`] a set. Both are the same tree of three levels,
-//! ordered by the top half of a 64-bit hash:
+//! [`Fields`] is a hash of any size and [`MemberSet`] is a set. Both use the same three-level tree,
+//! ordered by the top 32 bits of each element's 64-bit hash:
 //!
 //! ```text
-//!   the collection:  | region | region | ..          some hundred at 10 million elements
-//!                        |
-//!   a region:        | block | block | ..            up to 256
-//!                       |
-//!   a block:         | tags and lengths | free | bodies |       up to 2 KiB
+//!   collection:  | region | region | ..          a few hundred at 10 million elements
+//!                    |
+//!   region:      | block | block | ..            up to 256
+//!                   |
+//!   block:       | tags and lengths | free | bodies |       up to 2 KiB
 //! ```
 //!
-//! - **Time**: hashes are spread evenly, so one guesses where in a list the right region or block is,
-//!   and looks at its neighbours in one cache line. A search then misses the cache for the block's
-//!   heads and for the element, which are one allocation.
-//! - **Memory**: a member takes two bytes beside its own, a field three, and each its part of the
-//!   room that a block has left (`bytes`).
-//! - **No pause**: the longest thing that is ever moved is a region's list of blocks.
-//! - **Clones** share regions and blocks. A write copies what it changes of them, if it is shared.
-//! - **Order**: by hash only. A scan goes through the hashes once, from the least to the greatest,
-//!   so it comes to its end whatever happens meanwhile, and misses nothing that is there throughout.
-//!   What is scanned here may be inserted into another collection in that order, which makes no
-//!   block long: blocks split where they are full, and not in turn.
+//! - **Lookup time**: hashes are uniformly distributed, so a lookup estimates the index of the
+//!   region or block by interpolation and checks its neighbours in one cache line. It then incurs
+//!   cache misses for the block's headers and for the element, which share one allocation.
+//! - **Memory**: the overhead is two bytes per set member and three per hash field, plus a share of
+//!   the block's free space (see `bytes`).
+//! - **No long pauses**: the largest structure that is ever moved is one region's list of blocks.
+//! - **Clones** share regions and blocks. A write copies only the shared ones that it modifies.
+//!
+//! Elements are ordered by hash only. A scan makes one ascending pass over the hash space, so it
+//! terminates despite concurrent changes and returns every element that is present throughout.
+//! Inserting elements into another collection in scan order does not create oversized blocks,
+//! because a block splits when it is full, not in round-robin order.
 
 mod block;
 mod region;
@@ -38,26 +39,27 @@ use tree::HashTree;
 /// A field of a hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Field<'a> {
-    /// Its name.
+    /// The field's name.
     pub name: &'a [u8],
-    /// Its value.
+    /// The field's value.
     pub value: &'a [u8],
-    /// When it expires, if ever.
+    /// The field's expiry time, if it has one.
     pub expires: Option<Millis>,
 }
 
 impl Field<'_> {
-    /// Whether it is expired at `now`: its last moment is the one before its expiry.
+    /// Returns whether the field has expired at `now`. A field is already expired at exactly its
+    /// expiry time.
     #[inline]
     pub fn is_expired(&self, now: Millis) -> bool {
         self.expires.is_some_and(|expires| expires <= now)
     }
 
-    /// Writes it as it is in a piece.
+    /// Appends the field to a serialised piece.
     fn put(&self, out: &mut Vec<u8>) {
         put_number(out, self.name.len() as u64);
         out.extend_from_slice(self.name);
-        // The lowest bit tells whether an expiry follows.
+        // The lowest bit indicates whether an expiry time follows.
         put_number(out, (self.value.len() as u64) << 1 | u64::from(self.expires.is_some()));
         out.extend_from_slice(self.value);
         if let Some(expires) = self.expires {
@@ -78,125 +80,130 @@ impl<'a> From<StoredField<'a>> for Field<'a> {
 #[derive(Clone)]
 pub struct Fields {
     tree: HashTree<2>,
-    living: LivingRegion,
+    live_hint: LiveRegionHint,
 }
 
-/// Where a field was found last that is not expired: those before it may be a million that are.
+/// The index of the region in which an unexpired field was last found. The next search starts
+/// there, because earlier regions may contain millions of expired fields.
 #[derive(Default)]
-struct LivingRegion(AtomicUsize);
+struct LiveRegionHint(AtomicUsize);
 
-impl Clone for LivingRegion {
-    fn clone(&self) -> LivingRegion {
-        LivingRegion(self.0.load(Ordering::Relaxed).into())
+impl Clone for LiveRegionHint {
+    fn clone(&self) -> LiveRegionHint {
+        LiveRegionHint(self.0.load(Ordering::Relaxed).into())
     }
 }
 
 impl Fields {
-    /// A hash without fields. The hasher's seed is to be kept from clients, who could make fields
-    /// that collide.
+    /// Creates an empty hash. The hasher's seed must be kept secret, or clients could craft
+    /// colliding fields.
     pub fn new(hasher: KeyHasher) -> Fields {
-        Fields { tree: HashTree::new(hasher), living: LivingRegion::default() }
+        Fields { tree: HashTree::new(hasher), live_hint: LiveRegionHint::default() }
     }
 
-    /// How many fields there are, expired ones too.
+    /// Returns the number of fields, including expired ones.
     #[inline]
     pub fn len(&self) -> usize {
         self.tree.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the hash is empty.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The memory held. What is shared with clones counts in each of them.
+    /// Returns the memory usage in bytes. Shared memory is counted in full for every clone.
     #[inline]
     pub fn bytes(&self) -> usize {
         self.tree.bytes()
     }
 
-    /// The field of this name.
+    /// Returns the field called `name`.
     #[inline]
     pub fn get(&self, name: &[u8]) -> Option<Field<'_>> {
         self.tree.get(name).map(Field::from)
     }
 
-    /// Gives a field its value and its expiry. True: it is new.
+    /// Sets a field's value and expiry time. Returns whether the field is new.
     #[inline]
     pub fn insert(&mut self, name: &[u8], value: &[u8], expires: Option<Millis>) -> bool {
         self.tree.insert(StoredField::new(name, value, expires))
     }
 
-    /// Removes a field. False: there was none.
+    /// Removes a field. Returns whether it was present.
     #[inline]
     pub fn remove(&mut self, name: &[u8]) -> bool {
         self.tree.remove(name)
     }
 
-    /// All fields, in no order to speak of.
+    /// Returns all fields in unspecified order.
     pub fn iter(&self) -> impl Iterator<Item = Field<'_>> {
         self.tree.iter().map(Field::from)
     }
 
-    /// Visits fields from `cursor` on, about `budget` of them; returns the next cursor. Zero is the
-    /// beginning and the end; cursors are less than two to the power of 32.
+    /// Visits about `budget` fields starting at `cursor`, and returns the next cursor. A scan
+    /// starts and ends with cursor 0. Cursors are less than 2^32.
     ///
-    /// A field that is there throughout a scan is visited, and only once if it is not removed
-    /// meanwhile. A scan comes to its end however the hash changes.
+    /// A field that is present throughout the scan is visited exactly once. The scan terminates
+    /// regardless of changes between calls.
     pub fn scan<'a>(&'a self, cursor: u64, budget: usize, visit: &mut dyn FnMut(Field<'a>)) -> u64 {
         scan(&self.tree, cursor, budget, &mut |element| visit(element.into()))
     }
 
-    /// One of the fields, each as likely: as [`MemberSet::pick`] does it.
-    pub fn pick(&self, dice: u64) -> Option<Field<'_>> {
-        self.tree.nth(rank(self.len(), dice)).map(Field::from)
+    /// Returns a uniformly random field, using the same algorithm as [`MemberSet::pick`].
+    pub fn pick(&self, random: u64) -> Option<Field<'_>> {
+        self.tree.nth(rank(self.len(), random)).map(Field::from)
     }
 
-    /// The earliest expiry of a field.
+    /// Returns the earliest expiry time of any field.
     #[inline]
-    pub fn soonest(&self) -> Option<Millis> {
-        self.tree.soonest()
+    pub fn earliest_expiry(&self) -> Option<Millis> {
+        self.tree.earliest_expiry()
     }
 
-    /// How many fields are not expired at `now`. Takes no time unless some are.
+    /// Returns the number of unexpired fields at `now`. Takes constant time if no field has
+    /// expired.
     pub fn live(&self, now: Millis) -> usize {
-        match self.soonest() {
+        match self.earliest_expiry() {
             Some(soonest) if soonest <= now => self.len() - self.tree.expired(now).count(),
             _ => self.len(),
         }
     }
 
-    /// Whether there is a field that is not expired at `now`.
+    /// Returns whether any field is unexpired at `now`.
     pub(crate) fn has_live(&self, now: Millis) -> bool {
-        let last = self.living.0.load(Ordering::Relaxed);
-        let found = self.tree.living_region(last, now);
-        let found = found.or_else(|| self.tree.living_region(0, now).filter(|_| last > 0));
-        self.living.0.store(found.unwrap_or(0), Ordering::Relaxed);
+        let last = self.live_hint.0.load(Ordering::Relaxed);
+        let found = self.tree.find_live_region(last, now);
+        let found = found.or_else(|| self.tree.find_live_region(0, now).filter(|_| last > 0));
+        self.live_hint.0.store(found.unwrap_or(0), Ordering::Relaxed);
         found.is_some()
     }
 
-    /// How many fields are expired at `now`, counted up to so many.
+    /// Returns the number of expired fields at `now`, counting at most `most`.
     pub fn expired(&self, now: Millis, most: usize) -> usize {
         self.tree.expired(now).take(most).count()
     }
 
-    /// Removes fields that are expired at `now`, at most so many. Which these are follows from the
-    /// fields alone: hashes that are equal stay so.
+    /// Removes at most `most` fields that have expired at `now`. The choice does not depend on the
+    /// block layout, so equal hashes remain equal.
     pub fn expire(&mut self, now: Millis, most: usize) {
         for name in self.tree.first_expired(now, most) {
             self.remove(&name);
         }
     }
 
-    /// Appends some fields from position `at` (0 = start) to `out`, about `budget` bytes of them and
-    /// at least one; returns the next position, none at the end. Asked of a clone that does not
-    /// change.
+    /// Serialises a piece of the hash: appends about `budget` bytes of fields, and at least one
+    /// field, to `out`. Starts at position `at`, which is 0 for the first piece. Returns the next
+    /// position, or `None` at the end.
+    ///
+    /// Call this on a clone that does not change between pieces.
     pub fn piece(&self, at: u64, budget: usize, out: &mut Vec<u8>) -> Option<u64> {
         piece(&self.tree, at, budget, out, |field, out| Field::from(field).put(out))
     }
 
-    /// Adds the fields of a piece. Bytes that are none are refused, after some fields perhaps.
+    /// Inserts the fields of a serialised piece. Fails on invalid input, possibly after inserting
+    /// some fields.
     pub fn take(&mut self, mut piece: &[u8]) -> Result<(), &'static str> {
         while !piece.is_empty() {
             let name = take_number(&mut piece)?;
@@ -212,7 +219,8 @@ impl Fields {
         Ok(())
     }
 
-    /// Frees some of the fields, some tens of microseconds' worth; false once there are none.
+    /// Performs one step of lazy freeing, which takes tens of microseconds. Returns whether any
+    /// fields remain.
     pub fn shrink(&mut self) -> bool {
         self.tree.shrink()
     }
@@ -225,70 +233,70 @@ pub struct MemberSet {
 }
 
 impl MemberSet {
-    /// A set without members. The hasher's seed is to be kept from clients, who could make members
-    /// that collide.
+    /// Creates an empty set. The hasher's seed must be kept secret, or clients could craft
+    /// colliding members.
     pub fn new(hasher: KeyHasher) -> MemberSet {
         MemberSet { tree: HashTree::new(hasher) }
     }
 
-    /// How many members there are.
+    /// Returns the number of members.
     #[inline]
     pub fn len(&self) -> usize {
         self.tree.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the set is empty.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The memory held. What is shared with clones counts in each of them.
+    /// Returns the memory usage in bytes. Shared memory is counted in full for every clone.
     #[inline]
     pub fn bytes(&self) -> usize {
         self.tree.bytes()
     }
 
-    /// Whether the set has a member.
+    /// Returns whether the set contains `member`.
     #[inline]
     pub fn contains(&self, member: &[u8]) -> bool {
         self.tree.get(member).is_some()
     }
 
-    /// Adds a member. True: it is new.
+    /// Adds a member. Returns whether it is new.
     #[inline]
     pub fn insert(&mut self, member: &[u8]) -> bool {
         self.tree.insert(StoredField::new(member, &[], None))
     }
 
-    /// Removes a member. False: there was none.
+    /// Removes a member. Returns whether it was present.
     #[inline]
     pub fn remove(&mut self, member: &[u8]) -> bool {
         self.tree.remove(member)
     }
 
-    /// All members, in no order to speak of.
+    /// Returns all members in unspecified order.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
         self.tree.iter().map(|element| element.name.bytes)
     }
 
-    /// Visits members from `cursor` on, about `budget` of them; returns the next cursor: as
+    /// Visits about `budget` members starting at `cursor`, and returns the next cursor. See
     /// [`Fields::scan`].
     pub fn scan<'a>(&'a self, cursor: u64, budget: usize, visit: &mut dyn FnMut(&'a [u8])) -> u64 {
         scan(&self.tree, cursor, budget, &mut |element| visit(element.name.bytes))
     }
 
-    /// One of the members, each as likely if the dice are: the same on every replica.
+    /// Returns a member chosen by the random value `random`. The choice is uniform if `random` is, and
+    /// is the same on every replica.
     ///
-    /// It is the member of a rank that follows from the dice, in the order of the members' hashes
-    /// (and of their bytes, where these are equal). So it depends on nothing but the dice, the
-    /// members, and the hasher, which is the cluster's. [`pick_from`] picks the same one from
-    /// members that are kept in another way.
-    pub fn pick(&self, dice: u64) -> Option<&[u8]> {
-        self.tree.nth(rank(self.len(), dice)).map(|element| element.name.bytes)
+    /// The value `random` is mapped to a rank among the members, ordered by hash and then by bytes.
+    /// The result therefore depends only on `random`, the members and the cluster-wide hasher.
+    /// [`pick_from`] selects the same member from a set in any other encoding.
+    pub fn pick(&self, random: u64) -> Option<&[u8]> {
+        self.tree.nth(rank(self.len(), random)).map(|element| element.name.bytes)
     }
 
-    /// Appends some members from position `at` to `out`: as [`Fields::piece`].
+    /// Serialises a piece of the set to `out`, starting at position `at`. See [`Fields::piece`].
     pub fn piece(&self, at: u64, budget: usize, out: &mut Vec<u8>) -> Option<u64> {
         piece(&self.tree, at, budget, out, |member, out| {
             put_number(out, member.name.bytes.len() as u64);
@@ -296,7 +304,8 @@ impl MemberSet {
         })
     }
 
-    /// Adds the members of a piece. Bytes that are none are refused, after some members perhaps.
+    /// Inserts the members of a serialised piece. Fails on invalid input, possibly after inserting
+    /// some members.
     pub fn take(&mut self, mut piece: &[u8]) -> Result<(), &'static str> {
         while !piece.is_empty() {
             let member = take_number(&mut piece)?;
@@ -307,36 +316,39 @@ impl MemberSet {
         Ok(())
     }
 
-    /// Frees some of the members, some tens of microseconds' worth; false once there are none.
+    /// Performs one step of lazy freeing, which takes tens of microseconds. Returns whether any
+    /// members remain.
     pub fn shrink(&mut self) -> bool {
         self.tree.shrink()
     }
 }
 
-/// What [`MemberSet::pick`] picks from a set of these `len` members, which come in any order.
+/// Returns the member that [`MemberSet::pick`] would select from a set of these `len` members,
+/// which may be in any order.
 pub(crate) fn pick_from<T: Deref<Target = [u8]>>(
     hasher: KeyHasher,
     len: usize,
     members: impl Iterator<Item = T>,
-    dice: u64,
+    random: u64,
 ) -> Option<T> {
     let mut members: Vec<T> = members.collect();
     let hashes: Vec<u64> = members.iter().map(|member| hasher.hash(member)).collect();
-    let nth = nth_by_hash(&hashes, |at| &members[at], rank(len, dice))?;
+    let nth = nth_by_hash(&hashes, |at| &members[at], rank(len, random))?;
     Some(members.swap_remove(nth))
 }
 
-/// A rank below `len`, each as likely if the dice are. Dice that follow each other will do.
-fn rank(len: usize, dice: u64) -> usize {
-    // The finaliser of SplitMix64: one number for each, none twice.
-    let mixed = dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
+/// Maps `random` to a uniformly distributed rank below `len`. Consecutive inputs are acceptable,
+/// because the value is mixed first.
+fn rank(len: usize, random: u64) -> usize {
+    // The SplitMix64 finaliser, which is a bijection.
+    let mixed = random.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
     let mixed = mixed ^ mixed >> 31;
     ((u128::from(mixed) * len as u128) >> 64) as usize
 }
 
-/// Which element has `rank` others before it, in the order of their hashes and names.
+/// Returns the index of the element with the given `rank` when ordered by hash and then by name.
 fn nth_by_hash<'a>(hashes: &[u64], name: impl Fn(usize) -> &'a [u8], rank: usize) -> Option<usize> {
     if rank >= hashes.len() {
         return None;
@@ -383,7 +395,7 @@ fn piece<const COLUMNS: usize>(
     next.map(u64::from)
 }
 
-/// Writes a number in groups of seven bits, the lowest first.
+/// Appends `number` as an unsigned LEB128 varint: seven bits per byte, least significant first.
 fn put_number(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
@@ -416,7 +428,7 @@ fn take_bytes<'a>(piece: &mut &'a [u8], len: u64) -> Result<&'a [u8], &'static s
     Ok(bytes)
 }
 
-/// The latest expiry time of a field: 46 bits, as in Redis.
+/// The maximum expiry time of a field. It is limited to 46 bits, as in Redis.
 pub const EXPIRY_MAX: Millis = Millis((1 << 46) - 1);
 
 fn take_expiry(piece: &mut &[u8]) -> Result<Millis, &'static str> {

@@ -1,10 +1,10 @@
-//! Patterns as `KEYS` and `CONFIG GET` have them: `*`, `?`, `[a-z]`, `[^a]`, `\` before a
-//! character that stands for itself.
+//! Glob patterns as used by `KEYS` and `CONFIG GET`: `*`, `?`, `[a-z]`, `[^a]`, and `\` to escape a
+//! character.
 //!
-//! Matching never backtracks. The parts before the first star and after the last star are compared with
-//! the ends of the text. The part in between is searched for in one pass: with `memmem` if it contains
-//! only text and stars, and otherwise with the Shift-And algorithm (Baeza-Yates and Gonnet, CACM 1992).
-//! That takes one step per byte of text for every 64 tokens of the pattern.
+//! Matching never backtracks. The parts before the first star and after the last star are compared
+//! with the ends of the text. The part in between is searched for in one pass: with `memmem` if it
+//! contains only text and stars, and otherwise with the Shift-And algorithm (Baeza-Yates and
+//! Gonnet, CACM 1992). That takes one step per byte of text for every 64 tokens of the pattern.
 
 use memchr::memmem;
 
@@ -23,15 +23,15 @@ pub fn steps_per_byte(pattern: &[u8]) -> usize {
     }
 }
 
-/// Whether `text` as a whole matches `pattern`.
+/// Returns whether the whole of `text` matches `pattern`.
 ///
-/// Follows Redis's matcher in its corners too: an unclosed class ends with the pattern, a reversed
-/// range is turned around.
+/// Edge cases follow Redis: an unclosed class extends to the end of the pattern, and the ends of a
+/// reversed range are swapped.
 pub fn matches(pattern: &[u8], text: &[u8], ignore_case: bool) -> bool {
     matches_counted(pattern, text, ignore_case, &mut 0)
 }
 
-/// As [`matches()`], and adds to `work` about how many bytes were compared.
+/// Like [`matches()`], but also adds the approximate number of compared bytes to `work`.
 pub fn matches_counted(pattern: &[u8], text: &[u8], ignore_case: bool, work: &mut usize) -> bool {
     let mut tokens = GlobTokens { rest: pattern, ignore_case };
     let rest = tokens.strip_prefix(text);
@@ -297,7 +297,8 @@ mod tests {
         assert!((16 * text.len()..17 * text.len()).contains(&widest), "{widest}");
     }
 
-    /// The definition of a match, as a table over all prefixes of the pattern and the text.
+    /// Matches by dynamic programming over all prefixes of the pattern and the text, as a
+    /// reference.
     fn matches_by_definition(pattern: &[u8], text: &[u8], ignore_case: bool) -> bool {
         let tokens = GlobTokens { rest: pattern, ignore_case };
         let mut row: Vec<bool> = (0..=text.len()).map(|length| length == 0).collect();

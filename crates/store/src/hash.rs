@@ -1,7 +1,8 @@
-//! Hashes: fields with values, small or large.
+//! The hash type: a map from fields to values, in packed or large form.
 //!
-//! A field may expire. Only large hashes have such fields, so one becomes large with its first. Who
-//! looks sees none that is expired ([`Tables`](super::tables::Tables) removes them by and by).
+//! Fields can expire. Only the large form stores expiries, so setting the first one converts a
+//! packed hash. Reads never see expired fields, and [`Tables`](super::tables::Tables) removes them
+//! incrementally.
 
 use crate::collection::{Draft, Form};
 use crate::fields::Fields;
@@ -14,20 +15,20 @@ use quorate_base::ids::Millis;
 /// A borrowed hash.
 #[derive(Clone, Copy)]
 pub enum HashRef<'a> {
-    /// Small.
+    /// A packed hash.
     Packed(Packed<'a>),
-    /// Large, as of a moment.
+    /// A large hash, with the time at which field expiry is evaluated.
     Large(&'a Fields, Millis),
 }
 
 impl<'a> HashRef<'a> {
-    /// A hash without fields, as which an absent key counts.
+    /// The empty hash, which represents an absent key.
     pub const EMPTY: HashRef<'static> = HashRef::Packed(Packed::EMPTY);
 
-    /// The value as a hash at this moment.
+    /// Interprets `value` as a hash at time `now`.
     ///
     /// # Errors
-    /// When it is none.
+    /// Fails if the value is not a hash.
     #[inline]
     pub fn of(value: Value<'a>, now: Millis) -> Result<HashRef<'a>, WrongType> {
         match value {
@@ -37,7 +38,7 @@ impl<'a> HashRef<'a> {
         }
     }
 
-    /// How many fields there are.
+    /// Returns the number of live fields.
     pub fn len(self) -> usize {
         match self {
             HashRef::Packed(packed) => packed.len() / 2,
@@ -45,7 +46,7 @@ impl<'a> HashRef<'a> {
         }
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no live fields.
     pub fn is_empty(self) -> bool {
         match self {
             HashRef::Packed(packed) => packed.is_empty(),
@@ -53,15 +54,15 @@ impl<'a> HashRef<'a> {
         }
     }
 
-    /// The value of a field.
+    /// Returns the value of a field.
     #[inline]
     pub fn get(self, field: &[u8]) -> Option<Text<'a>> {
-        Some(self.look(field)?.0)
+        Some(self.get_with_expiry(field)?.0)
     }
 
-    /// The value of a field, and when it expires, if ever.
+    /// Returns the value of a field and its expiry time, if any.
     #[inline]
-    pub fn look(self, field: &[u8]) -> Option<(Text<'a>, Option<Millis>)> {
+    pub fn get_with_expiry(self, field: &[u8]) -> Option<(Text<'a>, Option<Millis>)> {
         match self {
             HashRef::Packed(packed) => {
                 packed.find_pair(Element::new(field)).map(|(_, value)| (value.text(), None))
@@ -87,8 +88,8 @@ impl<'a> HashRef<'a> {
         }
     }
 
-    /// Visits fields with their values from a cursor on, about `budget` of a large hash; the next
-    /// cursor, 0 at the end.
+    /// Visits about `budget` fields and their values, starting at `cursor`. Returns the next
+    /// cursor, or 0 at the end. A packed hash is visited completely in one call.
     pub fn scan(
         self,
         cursor: u64,
@@ -108,17 +109,18 @@ impl<'a> HashRef<'a> {
         }
     }
 
-    /// One of the fields, each as likely, by dice of 64 bits.
-    pub fn pick(self, hasher: KeyHasher, dice: u64) -> Option<(Text<'a>, Text<'a>)> {
-        /// Among hidden fields another is picked at most so often.
+    /// Returns a field and its value, selected uniformly by the 64 random bits in `random`.
+    pub fn pick(self, hasher: KeyHasher, random: u64) -> Option<(Text<'a>, Text<'a>)> {
+        /// The maximum number of random picks that may hit expired fields before falling back to a
+        /// scan.
         const PICKS_MAX: u64 = 32;
         match self {
             HashRef::Packed(packed) => {
-                let nth = (u128::from(dice) * self.len() as u128) >> 64;
+                let nth = (u128::from(random) * self.len() as u128) >> 64;
                 packed.pairs().nth(nth as usize).map(|(name, value)| (name.text(), value.text()))
             }
             HashRef::Large(fields, now) => {
-                let throw = |nth: u64| hasher.hash(&(dice ^ nth).to_le_bytes());
+                let throw = |nth: u64| hasher.hash(&(random ^ nth).to_le_bytes());
                 let mut picks = (0..PICKS_MAX).filter_map(|nth| fields.pick(throw(nth)));
                 let live = picks.find(|field| !field.is_expired(now));
                 live.or_else(|| fields.iter().find(|field| !field.is_expired(now)))
@@ -128,23 +130,23 @@ impl<'a> HashRef<'a> {
     }
 }
 
-/// A hash that is edited.
+/// A hash that is being edited.
 pub struct HashMut<'e>(Draft<'e>);
 
 impl<'e> HashMut<'e> {
-    /// Begins to edit. The draft is of this type.
+    /// Starts editing `draft`, which must hold a hash.
     pub(super) fn new(draft: Draft<'e>) -> HashMut<'e> {
         HashMut(draft)
     }
 
-    /// What has become of it.
+    /// Finishes editing and returns the draft.
     pub(super) fn end(self) -> Draft<'e> {
         self.0
     }
 }
 
 impl HashMut<'_> {
-    /// The hash, to be read.
+    /// Returns a read-only view of the hash.
     pub fn as_ref(&self) -> HashRef<'_> {
         let large = match &self.0.form {
             Form::Packed(_, bytes) => return HashRef::Packed(Packed::new(bytes)),
@@ -157,7 +159,7 @@ impl HashMut<'_> {
         }
     }
 
-    /// Gives a field a value, and takes its expiry away. Returns whether the field is new.
+    /// Sets a field and clears its expiry. Returns whether the field is new.
     pub fn set(&mut self, field: &[u8], value: &[u8]) -> bool {
         self.0.changed = true;
         let limits = self.0.thresholds;
@@ -175,17 +177,17 @@ impl HashMut<'_> {
         self.put(field, value, None)
     }
 
-    /// Gives a field a value and an expiry, if any. Returns whether the field is new.
-    pub fn set_until(&mut self, field: &[u8], value: &[u8], expires: Option<Millis>) -> bool {
+    /// Sets a field with an optional expiry. Returns whether the field is new.
+    pub fn set_with_expiry(&mut self, field: &[u8], value: &[u8], expires: Option<Millis>) -> bool {
         match expires {
             None => self.set(field, value),
             expires => self.put(field, value, expires),
         }
     }
 
-    /// Replaces the expiry of a field that is there.
+    /// Replaces the expiry of an existing field.
     pub fn set_expiry(&mut self, field: &[u8], expires: Option<Millis>) {
-        let Some((value, before)) = self.as_ref().look(field) else { return };
+        let Some((value, before)) = self.as_ref().get_with_expiry(field) else { return };
         if before == expires {
             // One command can name a field a million times, and each rewrite copies the value.
             self.0.changed = true;
@@ -204,7 +206,7 @@ impl HashMut<'_> {
         })
     }
 
-    /// Removes a field. Returns whether it was there.
+    /// Removes a field. Returns whether it existed.
     pub fn remove(&mut self, field: &[u8]) -> bool {
         let removed = match &mut self.0.form {
             Form::Packed(_, bytes) => PackedMut::new(bytes).remove_pair(Element::new(field)),
@@ -217,7 +219,7 @@ impl HashMut<'_> {
         removed
     }
 
-    /// The large form, which a small hash takes now.
+    /// Returns the large form, converting a packed hash first.
     fn grow(&mut self) -> Option<&mut Fields> {
         if let Form::Packed(_, bytes) = &mut self.0.form {
             let mut fields = Fields::new(self.0.hasher);
@@ -237,8 +239,8 @@ impl HashMut<'_> {
     }
 }
 
-/// Whether a field is there and expired: it counts as removed.
+/// Returns whether a field is stored but expired, in which case it counts as absent.
 fn hides(fields: &Fields, field: &[u8], now: Millis) -> bool {
-    fields.soonest().is_some_and(|soonest| soonest <= now)
+    fields.earliest_expiry().is_some_and(|soonest| soonest <= now)
         && fields.get(field).is_some_and(|field| field.is_expired(now))
 }

@@ -1,11 +1,12 @@
-//! An image: the items of a partition as a stream of bytes, to leave the cluster in a backup.
+//! The backup image format: the items of one partition as a byte stream.
 //!
 //! ```text
-//! | "QRIM" | version | watermark, if eventual | items, pages | .. | end |      blocks of pages
+//! | "QRIM" | version | watermark, if eventual | items, pages | .. | end |      blocks, as in `pages`
 //! ```
 //!
-//! It has no head and no transactions: a restore puts the items back by ordinary writes, wherever they
-//! belong there. Images of version 1 are read too.
+//! Unlike a snapshot, an image has no head block and no transaction state. A restore inserts the
+//! items with ordinary writes, into whichever partitions own them in the target cluster. Version 1
+//! images can still be read.
 
 use super::eventual::progress::ImageWatermark;
 use super::pages::{
@@ -16,30 +17,31 @@ use super::tables::KeyHasher;
 const MAGIC: [u8; 4] = *b"QRIM";
 const VERSION: u8 = 2;
 
-/// Bytes before the first block.
+/// The size in bytes of the magic number and version that precede the first block.
 pub const IMAGE_PREFIX_BYTES: usize = 5;
-/// Bytes of a block before its content.
+/// The size of a block header in bytes.
 pub const IMAGE_BLOCK_BYTES: usize = BLOCK_BYTES;
 
-/// Begins an image.
+/// Appends the magic number and version that start an image.
 pub(super) fn put_image_prefix(out: &mut Vec<u8>) {
     out.extend_from_slice(&MAGIC);
     out.push(VERSION);
 }
 
-/// What is known of an image while it is read, block by block. Errors say what is wrong with it.
+/// A decoder that reads a backup image block by block. Its errors describe the defect in the image.
 #[derive(Debug)]
 pub struct ImageReader {
     pages: PagesReader,
     items: u64,
     ended: bool,
-    /// The watermark, once it is read, if the image is of a copy of eventual tables.
+    /// The watermark, if the image is from a replica of eventual tables and the watermark block has
+    /// been read.
     pub watermark: Option<ImageWatermark>,
 }
 
 impl ImageReader {
-    /// Reads an image of the present version, behind its prefix.
-    pub fn behind_prefix() -> ImageReader {
+    /// Creates a reader for an image of the current version whose prefix has already been consumed.
+    pub fn after_prefix() -> ImageReader {
         ImageReader::of_version(VERSION)
     }
 
@@ -48,10 +50,10 @@ impl ImageReader {
         ImageReader { pages, items: 0, ended: false, watermark: None }
     }
 
-    /// Begins to read an image, by its prefix.
+    /// Creates a reader from an image's prefix.
     ///
     /// # Errors
-    /// When it is of something else, or of a version that is not known.
+    /// Fails if the magic number is wrong or the version is unknown.
     pub fn read(prefix: [u8; IMAGE_PREFIX_BYTES]) -> Result<ImageReader, String> {
         match prefix.split_first_chunk() {
             Some((&MAGIC, &[version @ (1 | VERSION)])) => Ok(ImageReader::of_version(version)),
@@ -60,10 +62,10 @@ impl ImageReader {
         }
     }
 
-    /// How many bytes of content follow a block's first bytes.
+    /// Returns the content length in bytes from a block header.
     ///
     /// # Errors
-    /// When they are more than there can be.
+    /// Fails if the length exceeds the maximum block size.
     pub fn content_bytes(head: [u8; IMAGE_BLOCK_BYTES]) -> Result<usize, String> {
         let [_, length @ .., _, _, _, _] = head;
         match u32::from_le_bytes(length) as usize {
@@ -72,11 +74,11 @@ impl ImageReader {
         }
     }
 
-    /// Takes a block, and passes its items on.
+    /// Decodes one block and passes its items to `put`.
     ///
     /// # Errors
-    /// When it is damaged, or does not belong there. Nothing of a block with a wrong checksum is
-    /// passed on.
+    /// Fails if the block is corrupt or out of place. No items are passed on from a block with a
+    /// wrong checksum.
     pub fn take(
         &mut self,
         head: [u8; IMAGE_BLOCK_BYTES],
@@ -117,10 +119,10 @@ impl ImageReader {
         }
     }
 
-    /// How many items it has.
+    /// Returns the number of items in the image.
     ///
     /// # Errors
-    /// When its end has not come.
+    /// Fails if the end block has not been read.
     pub fn finish(self) -> Result<u64, String> {
         if self.ended { Ok(self.items) } else { Err("an image that breaks off".into()) }
     }

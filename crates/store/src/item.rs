@@ -1,27 +1,26 @@
-//! An item: a stored key with its value, in one allocation.
+//! An item: a key and its value, stored in a single allocation.
 //!
 //! ```text
 //! 0        4          8       12                 12 or 20     + key
-//! | flags, | value's  | access | expiry, 8 bytes, | key        | value      | room to |
-//! | key    | length   | clock  | if the item has  |            |            | grow    |
-//! | length |          |        | one              |            |            |         |
+//! | flags, | value's  | access | expiry, 8 bytes, | key        | value      | spare    |
+//! | key    | length   | clock  | if the item has  |            |            | capacity |
+//! | length |          |        | one              |            |            |          |
 //! ```
 //!
-//! A million small items live or die by their overhead: a `HashMap<Bytes, Bytes>` pays 100 bytes a
-//! key for pointers, lengths and the allocator's rounding; this pays 12, so that a key of 16 bytes
-//! with a value of 64 takes 96. One allocation is also one cache miss instead of three.
+//! Per-key overhead dominates the memory use of small items. A `HashMap<Bytes, Bytes>` spends 100
+//! bytes per key on pointers, lengths and allocator rounding. This layout spends 12, so a 16-byte
+//! key with a 64-byte value takes 96 bytes. A single allocation also costs one cache miss instead
+//! of three.
 //!
-//! The allocation's size is a function of the lengths alone ([`class`]), so it need not be stored,
-//! and it grows in steps of a fraction of itself, so a value built by repeated appends is copied a
-//! constant number of times an octet on average.
+//! The allocation size is computed from the lengths ([`class`]), so it is not stored. It grows
+//! geometrically, so repeated appends copy each byte a constant number of times on average.
 //!
-//! A [large](Large) collection is not in the item: its value is a pointer, eight bytes, and the item owns
-//! what it points to.
+//! A [large](Large) collection is stored outside the item. The item's value is then an 8-byte
+//! owning pointer.
 //!
-//! All unsafe code about an item's memory is in this file. An [`Item`] or [`ItemRef`] points to an
-//! allocation whose header tells the truth about it, and every access goes through the raw pointer
-//! that the allocator gave, never through a reference to the header: a reference could not reach
-//! the bytes behind it.
+//! All unsafe code for item memory is in this file. An [`Item`] or [`ItemRef`] always points to an
+//! allocation that its header describes accurately. Every access uses the raw pointer from the
+//! allocator. A reference to the header would not permit access to the bytes after it.
 
 use crate::large::Large;
 use crate::table::prefetch;
@@ -32,39 +31,39 @@ use std::marker::PhantomData;
 use std::ptr::{self, NonNull};
 use std::slice;
 
-/// The longest key.
+/// The maximum key length in bytes.
 pub(crate) const KEY_BYTES_MAX: usize = (1 << 24) - 1;
-/// The longest value, as in Redis: a bitfield's integer that begins at the last bit of 512 MiB goes
-/// on behind it.
+/// The maximum value length in bytes. As in Redis, a `BITFIELD` integer that starts at the last bit
+/// of 512 MiB may extend beyond it.
 pub const VALUE_BYTES_MAX: usize = (512 << 20) + 8;
 
-/// Where the value's length lies.
+/// The offset of the value's length.
 const VALUE_LEN: usize = 4;
-/// Where the access clock lies: seconds since the Unix epoch, until 2106.
+/// The offset of the last-access time, in seconds since the Unix epoch. It wraps in 2106.
 const CLOCK: usize = 8;
-/// Where the expiry lies in an item that has one; the key in others.
+/// The offset of the expiry, or of the key if the item has no expiry.
 const BODY: usize = 12;
-/// Bytes of an expiry.
+/// The size of the expiry in bytes.
 const EXPIRY: usize = size_of::<u64>();
 
-/// The first word's bits of the key's length; those above are flags.
+/// The mask for the key length in the first word. The higher bits are flags.
 const KEY_LEN: u32 = KEY_BYTES_MAX as u32;
-/// Flag: the item has an expiry.
+/// The flag for an item that has an expiry.
 const VOLATILE: u32 = 1 << 24;
-/// Where the number of the value's [`Encoding`] begins. The two bits before it are free.
+/// The position of the [`Encoding`] number in the first word. The two bits below it are unused.
 const ENCODING_SHIFT: u32 = 27;
 
 const _: () = assert!(ENCODING_SHIFT + ENCODING_BITS == u32::BITS);
 
 const _: () = assert!(size_of::<Option<Item>>() == size_of::<usize>());
 
-/// Bytes of the value that points to a large collection.
+/// The size in bytes of a value that is a pointer to a large collection.
 const POINTER: usize = size_of::<*mut Large>();
 
-/// The size of the allocation that holds `len` bytes.
+/// Returns the allocation size for `len` bytes.
 ///
-/// These are the size classes of mimalloc (four to a doubling, at least 16 bytes apart), so what is
-/// rounded up here costs nothing there and [`Item::bytes`] is what an item takes.
+/// The sizes are mimalloc's size classes: four per doubling, at least 16 bytes apart. Rounding up
+/// therefore costs no extra memory, and [`Item::bytes`] reports the real usage.
 #[inline]
 pub(super) const fn class(len: usize) -> usize {
     let step = if len <= 128 { 16 } else { (1 << (len - 1).ilog2()) / 4 };
@@ -72,12 +71,13 @@ pub(super) const fn class(len: usize) -> usize {
     (len + step - 1) & !(step - 1)
 }
 
-/// Bytes of a cache line.
+/// The size of a cache line in bytes.
 const LINE: usize = 64;
-/// Up to where an item is prefetched: what is read in order beyond it, the processor sees coming.
-const AHEAD: usize = 8 * LINE;
+/// The maximum number of bytes of an item to prefetch. The hardware prefetcher handles sequential
+/// reads beyond this.
+const PREFETCH_BYTES_MAX: usize = 8 * LINE;
 
-/// What an item's header says: the shape of its allocation, and the value's encoding.
+/// The decoded header of an item: the layout of its allocation and the encoding of its value.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Shape {
     key: usize,
@@ -120,13 +120,13 @@ impl Shape {
     }
 
     fn layout(self) -> Layout {
-        // SAFETY: the alignment is a power of two, and the limits of keys and values keep the size
-        // far below isize::MAX.
+        // SAFETY: the alignment is a power of two, and the key and value limits keep the size far
+        // below `isize::MAX`.
         unsafe { Layout::from_size_align_unchecked(self.bytes(), align_of::<u32>()) }
     }
 }
 
-/// The encoding that a header's first word tells.
+/// Extracts the encoding from the first word of a header.
 #[inline]
 fn encoding_of(first: u32) -> Encoding {
     Encoding::from_number((first >> ENCODING_SHIFT) as u8).unwrap_or_default()
@@ -143,7 +143,7 @@ impl<'a> ItemRef<'a> {
     /// Borrows the item that `raw` points to.
     ///
     /// # Safety
-    /// `raw` is the pointer of a live [`Item`] that is not changed or dropped during `'a`.
+    /// `raw` must be the pointer of a live [`Item`] that is not modified or dropped during `'a`.
     #[inline]
     pub(super) unsafe fn from_raw(raw: NonNull<u8>) -> ItemRef<'a> {
         ItemRef { raw, item: PhantomData }
@@ -151,7 +151,7 @@ impl<'a> ItemRef<'a> {
 
     #[inline]
     fn shape(self) -> Shape {
-        // SAFETY: the allocation begins with two aligned words that are always initialised.
+        // SAFETY: the allocation starts with two aligned words that are always initialised.
         let (first, value) = unsafe {
             (self.raw.cast::<u32>().read(), self.raw.add(VALUE_LEN).cast::<u32>().read())
         };
@@ -163,38 +163,42 @@ impl<'a> ItemRef<'a> {
         }
     }
 
-    /// The key.
+    /// Returns the key.
     #[inline]
     pub fn key(&self) -> &'a [u8] {
         let shape = self.shape();
-        // SAFETY: the header says that so many initialised bytes lie there, unchanged during 'a.
+        // SAFETY: the header guarantees `shape.key` initialised bytes at this offset, and they do
+        // not change during `'a`.
         unsafe { slice::from_raw_parts(self.raw.add(shape.key_at()).as_ptr(), shape.key) }
     }
 
-    /// The value.
+    /// Returns the value.
     #[inline]
     pub fn value(&self) -> Value<'a> {
         let shape = self.shape();
         if shape.encoding.is_large() {
-            // SAFETY: the item owns the collection, which is not changed during 'a.
+            // SAFETY: the item owns the collection, which does not change during `'a`.
             return Value::Large(unsafe { &*self.pointer(shape) });
         }
-        // SAFETY: the header says that so many initialised bytes lie there, unchanged during 'a.
+        // SAFETY: the header guarantees `shape.value` initialised bytes at this offset, and they do
+        // not change during `'a`.
         let content =
             unsafe { slice::from_raw_parts(self.raw.add(shape.value_at()).as_ptr(), shape.value) };
         Value::Encoded(shape.encoding, content)
     }
 
-    /// The pointer to the large collection that an item of this shape owns.
+    /// Returns the pointer to the item's large collection. `shape` must be this item's shape and
+    /// have a large encoding.
     #[inline]
     fn pointer(self, shape: Shape) -> *mut Large {
         debug_assert!(shape.encoding.is_large() && shape.value == POINTER);
-        // SAFETY: the header says that the value is a pointer; it is not aligned.
+        // SAFETY: the header guarantees that the value is a pointer. It may be unaligned.
         unsafe { self.raw.add(shape.value_at()).cast::<*mut Large>().read_unaligned() }
     }
 
-    /// Prefetches the collection that is the value: the lines of a small one behind the first two, at
-    /// most [`AHEAD`] bytes of it, or the beginning of a large one.
+    /// Prefetches a collection value. For a packed collection, this covers the item from its third
+    /// cache line up to [`AHEAD`] bytes. For a large collection, it covers the first two cache
+    /// lines.
     #[inline]
     pub(super) fn prefetch_value(&self) {
         let shape = self.shape();
@@ -204,90 +208,91 @@ impl<'a> ItemRef<'a> {
             prefetch(large.wrapping_add(LINE));
             return;
         }
-        for at in (2 * LINE..shape.end().min(AHEAD)).step_by(LINE) {
+        for at in (2 * LINE..shape.end().min(PREFETCH_BYTES_MAX)).step_by(LINE) {
             prefetch(self.raw.as_ptr().wrapping_add(at));
         }
     }
 
-    /// When the item expires, if ever.
+    /// Returns the expiry time, if any.
     #[inline]
     pub fn expires(&self) -> Option<Millis> {
         if !self.shape().volatile {
             return None;
         }
-        // SAFETY: the header says that an expiry lies there; it is not aligned.
+        // SAFETY: the header guarantees an expiry at this offset. It may be unaligned.
         Some(Millis(unsafe { self.raw.add(BODY).cast::<u64>().read_unaligned() }))
     }
 
-    /// The value's type and encoding.
+    /// Returns the value's encoding.
     #[inline]
     pub fn encoding(&self) -> Encoding {
         self.shape().encoding
     }
 
-    /// The second in which the item was last used.
+    /// Returns the last-access time, in seconds since the Unix epoch.
     #[inline]
-    pub fn used(&self) -> u32 {
-        // SAFETY: the clock's word is aligned as the allocation is, and always initialised.
+    pub fn last_access(&self) -> u32 {
+        // SAFETY: the last-access word is aligned and always initialised.
         unsafe { self.raw.add(CLOCK).cast::<u32>().read() }
     }
 
-    /// Whether the item is expired at `now`: its last moment is the one before its expiry.
+    /// Returns whether the item is expired at `now`, that is, whether its expiry is at or before
+    /// `now`.
     #[inline]
     pub fn is_expired(&self, now: Millis) -> bool {
         self.expires().is_some_and(|expires| expires <= now)
     }
 
-    /// The first moment at which something of the item expires: all of it, or a field of its hash.
+    /// Returns the earliest expiry time of the item or any of its hash fields.
     #[inline]
-    pub fn soonest(&self) -> Option<Millis> {
+    pub fn earliest_expiry(&self) -> Option<Millis> {
         match self.shape().encoding {
-            Encoding::Hash => self.soonest_field().into_iter().chain(self.expires()).min(),
+            Encoding::Hash => self.earliest_field_expiry().into_iter().chain(self.expires()).min(),
             _ => self.expires(),
         }
     }
 
-    fn soonest_field(&self) -> Option<Millis> {
+    fn earliest_field_expiry(&self) -> Option<Millis> {
         let Value::Large(Large::Hash(fields)) = self.value() else { return None };
-        fields.soonest()
+        fields.earliest_expiry()
     }
 
-    /// Whether something of the item is expired at `now`.
+    /// Returns whether the item or any of its hash fields is expired at `now`.
     #[inline]
     pub fn is_due(&self, now: Millis) -> bool {
-        self.soonest().is_some_and(|soonest| soonest <= now)
+        self.earliest_expiry().is_some_and(|soonest| soonest <= now)
     }
 
-    /// The memory held: the item's allocation, and the large collection that it owns.
+    /// Returns the memory usage in bytes, including any large collection that the item owns.
     #[inline]
     pub fn bytes(&self) -> usize {
         let shape = self.shape();
         let own = shape.bytes();
         match shape.encoding.is_large() {
-            // SAFETY: the item owns the collection, which is not changed meanwhile.
+            // SAFETY: the item owns the collection, which does not change during this call.
             true => own + unsafe { &*self.pointer(shape) }.bytes(),
             false => own,
         }
     }
 }
 
-/// A key with its value: owns one allocation, is itself one pointer.
+/// A key and its value. An `Item` is a single pointer that owns one allocation.
 pub struct Item {
     raw: NonNull<u8>,
 }
 
-// SAFETY: an item owns its memory and does not share it.
+// SAFETY: an item owns its memory exclusively.
 unsafe impl Send for Item {}
 
 impl Item {
-    /// An item.
+    /// Creates an item with a string value.
     pub fn new(key: &[u8], value: &[u8], expires: Option<Millis>) -> Item {
         let mut item = Item::unfilled(key, value.len(), expires);
         item.fill(0, value);
         item
     }
 
-    /// An item with a value of any type.
+    /// Creates an item with a value of any type.
     pub fn of(key: &[u8], value: ValueBuf, expires: Option<Millis>) -> Item {
         match value {
             ValueBuf::Encoded(encoding, content) => {
@@ -303,7 +308,7 @@ impl Item {
         }
     }
 
-    /// An item whose value is `len` zeros, to be edited.
+    /// Creates an item whose value is `len` zero bytes, for editing in place.
     pub(crate) fn zeroed(key: &[u8], len: usize, expires: Option<Millis>) -> Item {
         let mut item = Item::unfilled(key, len, expires);
         item.zero(0);
@@ -311,16 +316,17 @@ impl Item {
         item
     }
 
-    /// An item but for its value, whose bytes the caller writes before anyone looks.
+    /// Allocates an item with an uninitialised value. The caller must write the value before
+    /// anything reads it.
     #[inline]
     fn unfilled(key: &[u8], value: usize, expires: Option<Millis>) -> Item {
         let shape = Shape::new(key, value, expires.is_some());
         let layout = shape.layout();
-        // SAFETY: the layout's size is not 0: a header is never empty.
+        // SAFETY: the layout's size is non-zero, because it includes the header.
         let Some(raw) = NonNull::new(unsafe { alloc(layout) }) else { handle_alloc_error(layout) };
         let mut item = Item { raw };
-        // SAFETY: header and key lie within the allocation, which is new and ours; the clock's
-        // word is aligned as the allocation is.
+        // SAFETY: the header and key fit in the new, exclusively owned allocation, and the
+        // last-access word is aligned.
         unsafe {
             raw.add(CLOCK).cast::<u32>().write(0);
             ptr::copy_nonoverlapping(key.as_ptr(), raw.add(shape.key_at()).as_ptr(), key.len());
@@ -335,25 +341,26 @@ impl Item {
     /// Borrows the item.
     #[inline]
     pub fn as_ref(&self) -> ItemRef<'_> {
-        // SAFETY: the item is live, and borrowed for as long.
+        // SAFETY: the item is live and stays borrowed for the lifetime of the result.
         unsafe { ItemRef::from_raw(self.raw) }
     }
 
-    /// The memory held: the item's allocation, and the large collection that it owns.
+    /// Returns the memory usage in bytes, including any large collection that the item owns.
     #[inline]
     pub fn bytes(&self) -> usize {
         self.as_ref().bytes()
     }
 
-    /// The large collection that the item owns, if it does.
+    /// Returns the item's large collection, if it has one.
     pub(crate) fn large_mut(&mut self) -> Option<&mut Large> {
         let shape = self.as_ref().shape();
         let pointer = shape.encoding.is_large().then(|| self.as_ref().pointer(shape))?;
-        // SAFETY: the item owns the collection, and is borrowed alone for as long.
+        // SAFETY: the item owns the collection and is exclusively borrowed for the lifetime of the
+        // result.
         Some(unsafe { &mut *pointer })
     }
 
-    /// Replaces the value by a large collection.
+    /// Replaces the value with a large collection.
     pub(crate) fn set_large(&mut self, large: Box<Large>) {
         let encoding = large.encoding();
         drop(self.take_large());
@@ -361,14 +368,14 @@ impl Item {
         let new = old.with_value(POINTER, encoding);
         self.reallocate(old, new);
         self.write_shape(new);
-        // SAFETY: the value has room for a pointer, which need not be aligned.
+        // SAFETY: the value has space for a pointer, and the write needs no alignment.
         unsafe {
             let to = self.raw.add(new.value_at()).cast::<*mut Large>();
             to.write_unaligned(Box::into_raw(large));
         }
     }
 
-    /// Takes out the large collection that the item owns, if it does: an empty string is left.
+    /// Takes the item's large collection, if it has one, and leaves an empty string in its place.
     #[inline]
     pub(crate) fn take_large(&mut self) -> Option<Box<Large>> {
         let shape = self.as_ref().shape();
@@ -381,11 +388,11 @@ impl Item {
         let new = old.with_value(0, Encoding::Plain);
         self.reallocate(old, new);
         self.write_shape(new);
-        // SAFETY: the pointer came from a box, and the item has just forgotten it.
+        // SAFETY: the pointer came from `Box::into_raw`, and the item no longer holds it.
         unsafe { Box::from_raw(pointer) }
     }
 
-    /// Replaces the value by a small collection, or by a string that is encoded so.
+    /// Replaces the value with a packed collection or a string in the given encoding.
     pub(crate) fn set_encoded(&mut self, encoding: Encoding, content: &[u8]) {
         assert!(!encoding.is_large(), "a large collection is no content");
         drop(self.take_large());
@@ -396,44 +403,45 @@ impl Item {
         self.fill(0, content);
     }
 
-    /// The value, to be written to.
+    /// Returns the value's bytes for writing.
     #[inline]
     pub fn value_mut(&mut self) -> &mut [u8] {
-        // SAFETY: the item is live, and borrowed alone for as long.
+        // SAFETY: the item is live and exclusively borrowed for the lifetime of the result.
         unsafe { Item::value_of(self.raw) }
     }
 
-    /// The value of the item that `raw` points to, to be written to.
+    /// Returns the value bytes of the item at `raw` for writing.
     ///
     /// # Safety
-    /// `raw` is the pointer of a live item that no other code looks at, changes or drops during
+    /// `raw` must be the pointer of a live item that no other code reads, modifies or drops during
     /// `'a`.
     #[inline]
     pub(super) unsafe fn value_of<'a>(raw: NonNull<u8>) -> &'a mut [u8] {
-        // SAFETY: the caller has said that the item is live and unshared; its header says that so
-        // many initialised bytes lie there.
+        // SAFETY: the caller guarantees exclusive access to a live item, and its header guarantees
+        // `shape.value` initialised bytes at this offset.
         unsafe {
             let shape = ItemRef::from_raw(raw).shape();
             slice::from_raw_parts_mut(raw.add(shape.value_at()).as_ptr(), shape.value)
         }
     }
 
-    /// Sets the second in which the item that `raw` points to was last used.
+    /// Sets the last-access time of the item at `raw`, in seconds.
     ///
     /// # Safety
-    /// `raw` is the pointer of a live item that no other code looks at, changes or drops meanwhile.
+    /// `raw` must be the pointer of a live item that no other code reads, modifies or drops during
+    /// the call.
     #[inline]
-    pub(super) unsafe fn use_at(raw: NonNull<u8>, second: u32) {
-        // SAFETY: the caller has said that the item is live and unshared; its clock's word is
-        // aligned as the allocation is.
+    pub(super) unsafe fn set_last_access(raw: NonNull<u8>, second: u32) {
+        // SAFETY: the caller guarantees exclusive access to a live item, and the last-access word
+        // is aligned.
         unsafe { raw.add(CLOCK).cast::<u32>().write(second) }
     }
 
-    /// Replaces value and expiry; the value is given as a whole.
+    /// Replaces the expiry and sets the value to a plain string.
     #[inline]
     pub fn set(&mut self, value: &[u8], expires: Option<Millis>) {
         if !self.overwrite(value, expires) {
-            // A new allocation rather than a longer one, which would copy the old value.
+            // Allocate a new item, because `realloc` would copy the old value.
             *self = Item::new(self.as_ref().key(), value, expires);
         }
     }
@@ -458,7 +466,7 @@ impl Item {
         true
     }
 
-    /// Appends to the value, a string, and returns its new length.
+    /// Appends to a string value and returns its new length.
     pub fn append(&mut self, suffix: &[u8]) -> usize {
         let old = self.as_ref().shape();
         let new = old.with_value(old.value + suffix.len(), Encoding::Raw);
@@ -468,7 +476,7 @@ impl Item {
         new.value
     }
 
-    /// Cuts the value to `len` bytes or extends it with zeros.
+    /// Truncates or zero-extends the value to `len` bytes.
     pub fn resize(&mut self, len: usize) {
         let old = self.as_ref().shape();
         let new = old.with_value(len, Encoding::Raw);
@@ -484,12 +492,12 @@ impl Item {
         let old = self.as_ref().shape();
         let new = Shape { volatile: expires.is_some(), ..old };
         if old.volatile != new.volatile {
-            // The body moves while the allocation has the greater of the two sizes.
+            // Move the key and value while the allocation has the larger of the two sizes.
             if new.volatile {
                 self.reallocate(old, new);
             }
-            // SAFETY: key and value lie within the allocation before and after; the ranges
-            // overlap, as `copy` allows.
+            // SAFETY: the source and destination ranges are both within the allocation. They
+            // overlap, which `copy` allows.
             unsafe {
                 let body = self.raw.add(old.key_at());
                 ptr::copy(
@@ -508,7 +516,7 @@ impl Item {
         }
     }
 
-    /// Says how the value is encoded, if it is not as it was given.
+    /// Sets the value's encoding, which must not be a large encoding.
     #[inline]
     pub fn set_encoding(&mut self, encoding: Encoding) {
         assert!(!encoding.is_large(), "a large collection is no content");
@@ -516,63 +524,64 @@ impl Item {
         self.write_shape(shape);
     }
 
-    /// Gives the allocation the size of another shape, keeping its bytes up to the lesser size.
-    /// The header is still that of `old`.
+    /// Resizes the allocation from shape `old` to shape `new`, preserving its bytes up to the
+    /// smaller size. The caller must then update the header.
     fn reallocate(&mut self, old: Shape, new: Shape) {
         let (from, to) = (old.layout(), new.layout());
         if from == to {
             return;
         }
-        // SAFETY: the allocation was made with the layout of `old`; the new size is neither 0 nor
-        // too great, as in `Shape::layout`.
+        // SAFETY: the allocation has the layout of `old`. The new size is non-zero and within
+        // bounds, as explained in `Shape::layout`.
         let raw = unsafe { realloc(self.raw.as_ptr(), from, to.size()) };
         let Some(raw) = NonNull::new(raw) else { handle_alloc_error(to) };
         self.raw = raw;
     }
 
-    /// Writes lengths and flags. The caller has made the allocation fit.
+    /// Writes the lengths and flags to the header. The allocation must already have the size for
+    /// `shape`.
     #[inline]
     fn write_shape(&mut self, shape: Shape) {
         let volatile = if shape.volatile { VOLATILE } else { 0 };
         let flags = volatile | u32::from(shape.encoding.number()) << ENCODING_SHIFT;
-        // SAFETY: the allocation begins with two aligned words, and it is ours alone.
+        // SAFETY: the allocation starts with two aligned words and is exclusively borrowed.
         unsafe {
             self.raw.cast::<u32>().write(shape.key as u32 | flags);
             self.raw.add(VALUE_LEN).cast::<u32>().write(shape.value as u32);
         }
     }
 
-    /// Writes the expiry of an item whose header says that it has one.
+    /// Writes the expiry. The header must already have the expiry flag set.
     #[inline]
     fn write_expiry(&mut self, expires: Millis) {
         debug_assert!(self.as_ref().shape().volatile);
-        // SAFETY: the header says that there is room for an expiry; it is not aligned.
+        // SAFETY: the header guarantees space for an expiry, and the write needs no alignment.
         unsafe { self.raw.add(BODY).cast::<u64>().write_unaligned(expires.0) };
     }
 
-    /// Writes `bytes` into the value, whose length has been written, from `at` to its end.
+    /// Copies `bytes` into the value from offset `at` to its end. The header must already have the
+    /// new length.
     #[inline]
     fn fill(&mut self, at: usize, bytes: &[u8]) {
         let shape = self.as_ref().shape();
         assert!(at + bytes.len() == shape.value, "a value is filled to its end");
-        // SAFETY: the range was just seen to lie within the value, which lies within the
-        // allocation; `bytes` is borrowed and so lies elsewhere.
+        // SAFETY: the assertion above keeps the range within the value and thus the allocation.
+        // `bytes` cannot overlap it, because `self` is exclusively borrowed.
         unsafe {
             let to = self.raw.add(shape.value_at() + at);
             ptr::copy_nonoverlapping(bytes.as_ptr(), to.as_ptr(), bytes.len());
         }
     }
 
-    /// Writes zeros into the value, whose length has been written, from `at` to its end.
+    /// Zeroes the value from offset `at` to its end. The header must already have the new length.
     fn zero(&mut self, at: usize) {
         let shape = self.as_ref().shape();
         assert!(at <= shape.value, "a value is filled to its end");
-        // SAFETY: the range was just seen to lie within the value, which lies within the
-        // allocation.
+        // SAFETY: the assertion above keeps the range within the value and thus the allocation.
         unsafe { self.raw.add(shape.value_at() + at).write_bytes(0, shape.value - at) };
     }
 
-    /// Gives up the item for the pointer that owns it.
+    /// Converts the item into its owning raw pointer.
     #[inline]
     pub(super) fn into_raw(self) -> NonNull<u8> {
         let raw = self.raw;
@@ -580,10 +589,10 @@ impl Item {
         raw
     }
 
-    /// The item that [`Item::into_raw`] gave up.
+    /// Reconstructs an item from the result of [`Item::into_raw`].
     ///
     /// # Safety
-    /// `raw` comes from `into_raw`, and no other item is made of it.
+    /// `raw` must come from `into_raw`, and must not be used to construct another item.
     #[inline]
     pub(super) unsafe fn from_raw(raw: NonNull<u8>) -> Item {
         Item { raw }
@@ -594,7 +603,7 @@ impl Drop for Item {
     fn drop(&mut self) {
         drop(self.take_large());
         let layout = self.as_ref().shape().layout();
-        // SAFETY: the allocation was made, or last reallocated, with this layout.
+        // SAFETY: the allocation was created, or last reallocated, with this layout.
         unsafe { dealloc(self.raw.as_ptr(), layout) };
     }
 }
@@ -608,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_item_wastes_little() {
+    fn small_item_has_low_overhead() {
         let item = Item::new(&[b'k'; 16], &[b'v'; 64], None);
         assert_eq!(item.bytes(), 96);
         let item = Item::new(&[b'k'; 16], &[b'v'; 64], Some(Millis(1)));
@@ -629,7 +638,7 @@ mod tests {
 
     #[test]
     #[cfg_attr(miri, ignore = "it has an allocator of its own")]
-    fn classes_are_those_of_the_allocator() {
+    fn size_classes_match_mimalloc() {
         unsafe extern "C" {
             fn mi_usable_size(block: *const std::ffi::c_void) -> usize;
         }
@@ -646,7 +655,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_survives_every_change() {
+    fn mutations_preserve_key_value_and_expiry() {
         let mut item = Item::new(b"key", b"", None);
         let mut value = Vec::new();
         let check = |item: &Item, value: &[u8], expires| {
@@ -654,7 +663,7 @@ mod tests {
             assert_eq!(content(item), value);
             assert_eq!(item.as_ref().expires(), expires);
         };
-        // Miri takes its time.
+        // Miri is slow.
         let steps = if cfg!(miri) { 40 } else { 400 };
         for n in 0..steps {
             let suffix = vec![n as u8; n as usize % 97];
@@ -690,7 +699,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_tells_how_it_is_encoded() {
+    fn encoding_follows_mutations() {
         let mut item = Item::new(b"key", b"1", None);
         assert_eq!(item.as_ref().encoding(), Encoding::Plain);
         item.append(b"");
@@ -721,7 +730,7 @@ mod tests {
                 classes += 1;
             }
         }
-        // Eight for each doubling from 4 KiB to 10 MB, and the few below.
+        // Allow eight size classes per doubling from 4 KiB to 10 MB, plus the smaller classes.
         assert!(classes < 8 * 12 + 30, "{classes}");
     }
 }

@@ -1,10 +1,11 @@
-//! A key's state on its way: between partitions and Coordinators, and in an intent.
+//! The state of a key as sent between partitions and Coordinators and stored in intents.
 
 use crate::value::ValueBuf;
 use quorate_base::ids::{Millis, TableIndex};
 use serde::{Deserialize, Serialize};
 
-/// A key's state as it moves between partitions and Coordinators, and as an intent holds it.
+/// A key with its value and expiry, as sent between partitions and Coordinators and stored in
+/// intents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyState {
     /// The table.
@@ -12,18 +13,19 @@ pub struct KeyState {
     /// The key.
     #[serde(with = "serde_bytes")]
     pub key: Vec<u8>,
-    /// What the key holds, or `None` when it is absent.
+    /// The value and expiry, or `None` if the key is absent.
     pub held: Option<HeldValue>,
-    /// What has happened to it since it was held: [`EventCode`](super::news::EventCode)s.
+    /// The keyspace events on the key since it was locked, as
+    /// [`EventCode`](super::events::EventCode)s.
     #[serde(default, with = "serde_bytes")]
     pub events: Vec<u8>,
 }
 
-/// What a key holds.
+/// A key's value and expiry time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldValue {
     /// The value.
     pub value: ValueBuf,
-    /// When it expires.
+    /// The expiry time, if any.
     pub expires: Option<Millis>,
 }

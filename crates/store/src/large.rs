@@ -1,13 +1,12 @@
-//! A large collection of any type, to which an item points.
+//! Large collections of any type, which an item references by pointer.
 //!
-//! Small collections lie [packed](crate::packed) in their item. Beyond the
-//! [`Thresholds`](crate::collection::Thresholds) one becomes large, and stays so.
+//! A small collection is [packed](crate::packed) inside its item. Once it exceeds the
+//! [`Thresholds`](crate::collection::Thresholds) it becomes large, and is never converted back.
 //!
-//! All large collections are made of blocks that are *shared*: a clone takes microseconds however
-//! large the collection is, and a change copies only the blocks that it touches and that a clone has
-//! too. So snapshots, backups and transactions look at a collection as it was at a moment while it goes
-//! on changing. They leave their table in *pieces* of bounded length, in no order but that of lists and
-//! streams.
+//! Large collections consist of copy-on-write blocks. A clone takes microseconds regardless of
+//! size, and a change copies only the shared blocks that it touches. Snapshots, backups and
+//! transactions can therefore read a point-in-time version while writes continue. A collection is
+//! serialised in *pieces* of bounded size. Only the pieces of lists and streams are ordered.
 
 use crate::fields::{Fields, MemberSet};
 use crate::long_list::LongList;
@@ -19,22 +18,22 @@ use crate::value::{Encoding, Value};
 /// A large collection.
 #[derive(Clone)]
 pub enum Large {
-    /// Fields with values.
+    /// A hash.
     Hash(Fields),
-    /// Elements in order.
+    /// A list.
     List(LongList),
-    /// Members.
+    /// A set.
     Set(MemberSet),
-    /// Members by score. What belongs to it takes more than the others, which need not pay for that.
+    /// A sorted set. It is boxed because it is larger than the other variants.
     SortedSet(Box<SortedSet>),
-    /// Entries by id.
+    /// A stream.
     Stream(Stream),
 }
 
-/// Small streams are large collections too.
+/// Even a small stream is stored as a `Large`, so the enum must stay compact.
 const _: () = assert!(size_of::<Large>() <= 128);
 
-/// Does the same with whichever collection it is.
+/// Evaluates the same expression for every variant.
 macro_rules! each {
     ($large:expr, $collection:ident => $done:expr) => {
         match $large {
@@ -47,11 +46,11 @@ macro_rules! each {
     };
 }
 
-/// A collection that is written in one go is cut into pieces of about so many bytes.
+/// The approximate size in bytes of each piece that [`Large::write_whole`] writes.
 const PIECE_BYTES: usize = 64 << 10;
 
 impl Large {
-    /// An empty collection; none if such values are not large.
+    /// Creates an empty collection, or returns `None` if `encoding` is not a large encoding.
     pub fn new(encoding: Encoding, hasher: KeyHasher) -> Option<Large> {
         Some(match encoding {
             Encoding::Hash => Large::Hash(Fields::new(hasher)),
@@ -63,7 +62,7 @@ impl Large {
         })
     }
 
-    /// Its type and encoding.
+    /// Returns the encoding, which also determines the type.
     pub fn encoding(&self) -> Encoding {
         match self {
             Large::Hash(_) => Encoding::Hash,
@@ -74,38 +73,39 @@ impl Large {
         }
     }
 
-    /// How many elements it has.
+    /// Returns the number of elements.
     pub fn len(&self) -> usize {
         each!(self, collection => collection.len())
     }
 
-    /// Whether it has none.
+    /// Returns whether the collection has no elements.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The memory held.
+    /// Returns the memory usage in bytes.
     #[inline]
     pub fn bytes(&self) -> usize {
         size_of::<Large>() + each!(self, collection => collection.bytes())
     }
 
-    /// Appends some of it from `at` on (0 = start), about `budget` bytes; the next position, none at
-    /// the end. Asked of a collection that does not change between two pieces.
+    /// Appends a piece of about `budget` bytes, starting at cursor `at` (0 for the first piece).
+    /// Returns the next cursor, or `None` after the last piece. The collection must not change
+    /// between calls.
     pub fn piece(&self, at: u64, budget: usize, out: &mut Vec<u8>) -> Option<u64> {
         each!(self, collection => collection.piece(at, budget, out))
     }
 
-    /// Adds what a piece holds.
+    /// Adds the elements of a piece.
     ///
     /// # Errors
-    /// When it is not what [`Large::piece`] wrote.
+    /// Fails if `piece` is not valid output of [`Large::piece`].
     pub fn take(&mut self, piece: &[u8]) -> Result<(), &'static str> {
         each!(self, collection => collection.take(piece))
     }
 
-    /// How far a list or a stream is that is being made of pieces: each of them makes the number
-    /// greater. The pieces of others may come in any order, and again.
+    /// Returns a counter that increases with each piece added to a list or stream. Returns `None`
+    /// for other types, whose pieces may be repeated or arrive in any order.
     pub fn progress(&self) -> Option<u64> {
         match self {
             Large::List(list) => Some(list.len() as u64),
@@ -114,10 +114,12 @@ impl Large {
         }
     }
 
-    /// Adds what a piece of a hash, a set or a sorted set holds, some of which may be there already.
+    /// Adds the elements of a piece to a hash, set or sorted set that may already contain some of
+    /// them.
     ///
     /// # Errors
-    /// When it is not what [`Large::piece`] wrote.
+    /// Fails if `piece` is not valid output of [`Large::piece`], or if the collection is a list or
+    /// stream.
     pub fn merge(&mut self, piece: &[u8], hasher: KeyHasher) -> Result<(), &'static str> {
         let mut part = Large::new(self.encoding(), hasher).ok_or("no large collection")?;
         part.take(piece)?;
@@ -136,12 +138,13 @@ impl Large {
         Ok(())
     }
 
-    /// Frees a bounded part of what nothing refers to any more; false once nothing is left.
+    /// Frees a bounded part of a discarded collection. Returns `false` once nothing is left to
+    /// free.
     pub fn shrink(&mut self) -> bool {
         each!(self, collection => collection.shrink())
     }
 
-    /// Writes all of it: `| bytes, 4 | piece |` for each piece.
+    /// Appends the whole collection as a sequence of pieces, each prefixed with its 4-byte length.
     pub fn write_whole(&self, out: &mut Vec<u8>) {
         let mut at = 0;
         loop {
@@ -157,10 +160,10 @@ impl Large {
         }
     }
 
-    /// Reads what [`Large::write_whole`] wrote.
+    /// Decodes the output of [`Large::write_whole`].
     ///
     /// # Errors
-    /// When it is something else.
+    /// Fails if `content` is malformed.
     pub(crate) fn read_whole(
         encoding: Encoding,
         hasher: KeyHasher,
@@ -185,7 +188,7 @@ impl std::fmt::Debug for Large {
     }
 }
 
-/// Whether the contents are equal, as far as a digest of 64 bits can tell.
+/// Compares the contents by length and 64-bit digest.
 impl PartialEq for Large {
     fn eq(&self, other: &Large) -> bool {
         let described = |large| {

@@ -1,12 +1,54 @@
-//! What a partition holds: items, the tables that they are in, and how items leave them as bytes.
+//! The in-memory storage engine of one partition: keys, values, expiry and point-in-time copies.
 //!
-//! A partition is sixteen [`tables`], each a [hash table](table) of [items](item) of one
-//! allocation. An item's [`value`] has a type and an encoding. Every change of a key goes through
-//! [`tables::Tables`], which has the time as of which things are looked at and the
-//! [versions of watched keys](watches) and the [clients that wait](waiters) for something to come. Items leave a table as [pages]: in snapshots, in backups
-//! ([`image`]) and between nodes.
+//! A partition runs on a single thread, so a long pause delays every client of that partition. Its
+//! replicas must also reach the same state from the same log. This crate therefore provides two
+//! guarantees:
+//!
+//! - **Determinism.** Time is an argument, and the crate performs no I/O. Only logged operations
+//!   change keys, even when a key has expired.
+//! - **Incremental bulk work.** Resizing a table, taking a snapshot and freeing a large value all
+//!   proceed in small steps.
+//!
+//! # Structure
+//!
+//! ```text
+//! Tables                    16 client tables and the catalog
+//!  └─ Table                 an extendible hash table
+//!      └─ segment           a small hash table, normally at most 1024 cells
+//!          └─ Item          key, expiry and value in one allocation
+//!              ├─ string    stored inline
+//!              ├─ packed    a small collection, stored inline
+//!              └─ Large     a pointer to copy-on-write blocks
+//! ```
+//!
+//! A collection starts *packed*: its elements are encoded in one byte string inside the item. Once
+//! it exceeds a size threshold, it becomes *large*. Cloning a large collection is cheap, because
+//! the clones share their blocks. Every change goes through [`tables::Tables`], which also updates
+//! watched keys, wakes blocked clients and records keyspace events.
+//!
+//! # Example: expiry
+//!
+//! 1. `SET a 1 PX 100` is applied with log timestamp 1000. Every replica stores the item with
+//!    expiry 1100.
+//! 2. `GET a` runs at time 1100. Reads are not logged, so it cannot remove the item. It reports the
+//!    key as absent and records it as expired.
+//! 3. The leader collects the key with [`tables::Tables::take_expired`] and logs its removal.
+//! 4. Every replica applies [`tables::Tables::expire`] at the same log position.
+//!
+//! # Modules
+//!
+//! | Area | Modules |
+//! | --- | --- |
+//! | Keys | [`tables`], [`table`], [`item`], [`key_state`] |
+//! | Values | [`value`], [`collection`], [`packed`], [`large`], [`fields`] |
+//! | Collection types | [`hash`], [`list`], [`set`], [`sorted_set`], [`stream`] |
+//! | Snapshot blocks and backup images | [`pages`], [`image`] |
+//! | `WATCH`, blocked clients and keyspace events | [`watches`], [`waiters`], [`events`] |
+//! | Eventually consistent tables | [`eventual`] |
+//! | Utilities | [`glob`], [`number`], [`varint`] |
 
 pub mod collection;
+pub mod events;
 pub mod eventual;
 pub mod fields;
 pub mod glob;
@@ -17,7 +59,6 @@ pub mod key_state;
 pub mod large;
 pub mod list;
 mod long_list;
-pub mod news;
 pub mod number;
 pub mod packed;
 pub mod pages;

@@ -1,4 +1,4 @@
-//! Lists: elements in the order in which they were put there, small or large.
+//! The list type: a common interface to the packed and large encodings.
 
 use crate::collection::{Draft, Form};
 use crate::large::Large;
@@ -10,20 +10,20 @@ use std::ops::Range;
 /// A borrowed list.
 #[derive(Clone, Copy)]
 pub enum ListRef<'a> {
-    /// Small.
+    /// The packed encoding.
     Packed(Packed<'a>),
-    /// Large.
+    /// The large encoding.
     Large(&'a LongList),
 }
 
 impl<'a> ListRef<'a> {
-    /// A list without elements, as which an absent key counts.
+    /// An empty list, which represents a missing key.
     pub const EMPTY: ListRef<'static> = ListRef::Packed(Packed::EMPTY);
 
-    /// The value as a list.
+    /// Interprets `value` as a list.
     ///
     /// # Errors
-    /// When it is none.
+    /// If the value has another type.
     #[inline]
     pub fn of(value: Value<'a>) -> Result<ListRef<'a>, WrongType> {
         match value {
@@ -33,7 +33,7 @@ impl<'a> ListRef<'a> {
         }
     }
 
-    /// How many elements there are.
+    /// Returns the number of elements.
     #[inline]
     pub fn len(self) -> usize {
         match self {
@@ -42,13 +42,13 @@ impl<'a> ListRef<'a> {
         }
     }
 
-    /// Whether there are none.
+    /// Returns whether the list is empty.
     #[inline]
     pub fn is_empty(self) -> bool {
         self.len() == 0
     }
 
-    /// The element at `index`.
+    /// Returns the element at `index`.
     #[inline]
     pub fn get(self, index: usize) -> Option<Element<'a>> {
         match self {
@@ -57,7 +57,8 @@ impl<'a> ListRef<'a> {
         }
     }
 
-    /// The elements at these indexes, as far as there are any, from both ends.
+    /// Returns a double-ended iterator over the elements at `indexes`, clamped to the length of the
+    /// list.
     #[inline]
     pub fn range(self, indexes: Range<usize>) -> ListIter<'a> {
         match self {
@@ -66,24 +67,24 @@ impl<'a> ListRef<'a> {
         }
     }
 
-    /// All elements.
+    /// Returns an iterator over all elements.
     #[inline]
     pub fn iter(self) -> ListIter<'a> {
         self.range(0..self.len())
     }
 }
 
-/// Elements of a list, from both ends.
+/// A double-ended iterator over the elements of a list.
 #[derive(Clone, Debug)]
 pub enum ListIter<'a> {
-    /// Of a small one.
+    /// An iterator over a packed list.
     Packed(Iter<'a>),
-    /// Of a large one.
+    /// An iterator over a large list.
     Large(ListElements<'a>),
 }
 
 impl<'a> ListIter<'a> {
-    /// The elements from this end on.
+    /// Returns an iterator that starts at the given end.
     pub fn from_end(mut self, end: ListEnd) -> impl Iterator<Item = Element<'a>> {
         std::iter::from_fn(move || match end {
             ListEnd::Front => self.next(),
@@ -130,16 +131,16 @@ impl DoubleEndedIterator for ListIter<'_> {
     }
 }
 
-/// A list that is edited.
+/// A mutable view of a list.
 pub struct ListMut<'e>(Draft<'e>);
 
 impl<'e> ListMut<'e> {
-    /// Begins to edit. The draft is of this type.
+    /// Starts editing `draft`, which must contain a list.
     pub(super) fn new(draft: Draft<'e>) -> ListMut<'e> {
         ListMut(draft)
     }
 
-    /// What has become of it.
+    /// Finishes editing and returns the draft.
     pub(super) fn end(self) -> Draft<'e> {
         self.0
     }
@@ -148,14 +149,14 @@ impl<'e> ListMut<'e> {
 /// An end of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListEnd {
-    /// Before the first element.
+    /// The front (left) end.
     Front,
-    /// After the last.
+    /// The back (right) end.
     Back,
 }
 
 impl ListEnd {
-    /// The other end.
+    /// Returns the opposite end.
     pub fn other(self) -> ListEnd {
         match self {
             ListEnd::Front => ListEnd::Back,
@@ -164,18 +165,20 @@ impl ListEnd {
     }
 }
 
-/// A packed list has no more bytes. Each change of one copies it, so it is shorter than Redis's
-/// blocks, which clients cannot tell: its lists are quicklists, whatever their length.
+/// The maximum size of a packed list in bytes. It is smaller than a Redis list node because every
+/// change copies the whole packed list. Clients cannot observe the limit, because Redis reports
+/// every list as a quicklist.
 const PACKED_BYTES_MAX: usize = 2 << 10;
 
-/// Elements that are looked for before those found are removed.
-const FOUND_AT_ONCE: usize = 256;
+/// The maximum number of matches that `remove_equal` collects before removing them.
+const MATCH_BATCH: usize = 256;
 
-/// So many elements are not freed at once.
-const REMOVED_AT_ONCE: usize = 10_000;
+/// The maximum number of removed elements that are freed immediately. Larger ranges are freed
+/// lazily.
+const LAZY_FREE_THRESHOLD: usize = 10_000;
 
 impl ListMut<'_> {
-    /// The list as it is now.
+    /// Returns a read-only view of the list.
     #[inline]
     pub fn as_ref(&self) -> ListRef<'_> {
         let large = match &self.0.form {
@@ -189,19 +192,19 @@ impl ListMut<'_> {
         }
     }
 
-    /// How many elements there are.
+    /// Returns the number of elements.
     #[inline]
     pub fn len(&self) -> usize {
         self.as_ref().len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the list is empty.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Adds an element.
+    /// Adds an element at the given end.
     pub fn push(&mut self, end: ListEnd, element: &[u8]) {
         let element = Element::new(element);
         if let Some(mut packed) = self.packed(element.entry_bytes()) {
@@ -220,28 +223,28 @@ impl ListMut<'_> {
         }
     }
 
-    /// Takes an element out.
+    /// Removes and returns the element at the given end.
     pub fn pop(&mut self, end: ListEnd) -> Option<Vec<u8>> {
         self.pop_with(end, |element| element.to_vec())
     }
 
-    /// Takes an element out, and returns what `look` makes of it.
+    /// Removes the element at the given end, and returns the result of calling `read` on it.
     #[inline]
-    pub fn pop_with<R>(&mut self, end: ListEnd, look: impl FnOnce(Element<'_>) -> R) -> Option<R> {
-        let Some(mut packed) = self.packed(0) else { return self.large()?.pop(end, look) };
+    pub fn pop_with<R>(&mut self, end: ListEnd, read: impl FnOnce(Element<'_>) -> R) -> Option<R> {
+        let Some(mut packed) = self.packed(0) else { return self.large()?.pop(end, read) };
         let index = match end {
             ListEnd::Front => 0,
             ListEnd::Back => packed.as_ref().len().checked_sub(1)?,
         };
-        let looked = look(packed.as_ref().get(index)?);
+        let looked = read(packed.as_ref().get(index)?);
         packed.remove(index);
         Some(looked)
     }
 
-    /// Puts an element in the place of the one at `index`.
+    /// Replaces the element at `index`.
     ///
     /// # Panics
-    /// When there is none.
+    /// If `index` is out of bounds.
     pub fn set(&mut self, index: usize, element: &[u8]) {
         let element = Element::new(element);
         if let Some(mut packed) = self.packed(element.entry_bytes())
@@ -254,10 +257,10 @@ impl ListMut<'_> {
         }
     }
 
-    /// Adds an element before the one at `index`, or after the last.
+    /// Inserts an element at `index`, which may equal the length.
     ///
     /// # Panics
-    /// When the index is greater than the length.
+    /// If `index` is greater than the length.
     pub fn insert(&mut self, index: usize, element: &[u8]) {
         let element = Element::new(element);
         if let Some(mut packed) = self.packed(element.entry_bytes())
@@ -270,23 +273,24 @@ impl ListMut<'_> {
         }
     }
 
-    /// Removes the elements at these indexes.
+    /// Removes the elements at `indexes`.
     ///
     /// # Panics
-    /// When the range ends after the last element or before it begins.
+    /// If the range is out of bounds or its start is greater than its end.
     pub fn remove(&mut self, indexes: Range<usize>) {
         if let Some(mut packed) = self.packed(0) {
             return packed.remove_range(indexes);
         }
         let Some(list) = self.large() else { return };
-        if indexes.len() <= REMOVED_AT_ONCE {
+        if indexes.len() <= LAZY_FREE_THRESHOLD {
             return list.remove(indexes);
         }
         let cut = list.cut(indexes);
-        self.0.remains.push(Box::new(Large::List(cut)));
+        self.0.garbage.push(Box::new(Large::List(cut)));
     }
 
-    /// Removes the elements that equal this one, from an end on and at most `most`; returns how many.
+    /// Removes the first `most` elements equal to `element`, searching from the given end. Returns
+    /// the number removed.
     pub fn remove_equal(&mut self, end: ListEnd, element: &[u8], most: usize) -> usize {
         let wanted = Element::new(element);
         let (mut removed, mut passed) = (0, 0);
@@ -296,27 +300,28 @@ impl ListMut<'_> {
                 ListEnd::Front => list.range(passed..len),
                 ListEnd::Back => list.range(0..len - passed),
             };
-            let mut found = [0; FOUND_AT_ONCE];
+            let mut found = [0; MATCH_BATCH];
             let mut count = 0;
             let matches = (passed..).zip(rest.from_end(end)).filter(|(_, other)| *other == wanted);
             for (place, (at, _)) in found.iter_mut().zip(matches.take(most - removed)) {
                 *place = at;
                 count += 1;
             }
-            // The farthest first, so that the others stay where they are.
+            // Remove the farthest match first, so that the other positions stay valid.
             for &at in found[..count].iter().rev() {
                 let index = if end == ListEnd::Front { at } else { self.len() - 1 - at };
                 self.remove(index..index + 1);
             }
             removed += count;
-            if count < FOUND_AT_ONCE || removed == most {
+            if count < MATCH_BATCH || removed == most {
                 return removed;
             }
             passed = found[count - 1] + 1 - count;
         }
     }
 
-    /// The small form, if the list has it and keeps it with so many bytes more. The list changes.
+    /// Returns the packed encoding if the list uses it and can grow by `more` bytes without
+    /// conversion. Always marks the list as changed.
     #[inline]
     fn packed(&mut self, more: usize) -> Option<PackedMut<'_>> {
         self.0.changed = true;
@@ -328,7 +333,7 @@ impl ListMut<'_> {
         }
     }
 
-    /// The large form, which a small list takes now.
+    /// Returns the large encoding, converting a packed list first.
     fn large(&mut self) -> Option<&mut LongList> {
         if let Form::Packed(_, bytes) = &mut self.0.form {
             let mut list = LongList::new();

@@ -1,22 +1,22 @@
-//! A list in its large form: a deque of blocks, which clones share.
+//! The large encoding of a list: a deque of copy-on-write blocks.
 //!
 //! ```text
 //!       head                        body                          tail
-//!   | room | a | b |  -  | c | d |  ..  | x | y |  -  | z | room |
+//!   | free | a | b |  -  | c | d |  ..  | x | y |  -  | z | free |
 //! ```
 //!
-//! Elements lie one after another in *blocks* of up to 8 KiB ([`block`]), an element longer than that
-//! in one of its own. The first and the last block are at hand; those between are in a counted tree
-//! ([`tree`]), by which any element is found by its index.
+//! Elements are stored consecutively in *blocks* of up to 8 KiB ([`block`]). A longer element gets
+//! its own block. The list stores its first and last blocks directly. The blocks between them are
+//! in a counted tree ([`tree`]), which supports lookup by element index.
 //!
-//! - **Little memory**: an element of 16 bytes takes 18.2, which is two marks and its part of the
-//!   block's overhead ([`LongList::bytes`]).
-//! - **Queues are fast**: what is pushed and popped at the ends meets the tree once a block.
-//! - **Clones are cheap**: a clone is three counts of references, whatever the length. A block is
-//!   copied when it is changed while a clone has it too, and with it the nodes above.
-//! - **No pause**: a change in the middle moves a part of a block, or splits it. Nothing whose
-//!   length is that of the list is ever copied. What [`LongList::remove`] takes out is a list itself,
-//!   to be freed in steps ([`LongList::shrink`]).
+//! - **Memory**: a 16-byte element uses 18.2 bytes, including two marker bytes and its share of the
+//!   block overhead ([`LongList::bytes`]).
+//! - **Fast queue operations**: pushes and pops at the ends touch the tree only once per block.
+//! - **Cheap clones**: a clone increments three reference counts, regardless of length. Modifying a
+//!   shared block copies the block and its ancestor nodes.
+//! - **No long pauses**: an edit in the middle shifts part of one block or splits it. No operation
+//!   copies data proportional to the list's length. [`LongList::cut`] returns the removed range as
+//!   a list, which can be freed incrementally ([`LongList::shrink`]).
 
 mod block;
 mod tree;
@@ -29,46 +29,46 @@ use std::iter::FusedIterator;
 use std::ops::Range;
 use tree::BlockTree;
 
-/// The most bytes of entries in a block that has more than one: what there is room for in an
-/// allocation of 8 KiB.
+/// The maximum size in bytes of the entries in a block, unless it has only one entry. A full block
+/// fills an 8 KiB allocation.
 const BLOCK_BYTES: usize = if SMALL_BLOCKS { 240 } else { 8184 };
 
-/// Below so many bytes a block is small.
+/// The size in bytes below which a block is a candidate for merging.
 const SMALL_BYTES: usize = BLOCK_BYTES / 4;
 
-/// Blocks that are freed in a step.
+/// The number of blocks released per lazy-free step.
 const BLOCKS_FREED: usize = 64;
 
 /// A list of any length.
 #[derive(Clone, Debug, Default)]
 pub struct LongList {
-    /// The first elements; there may be others though it is empty.
+    /// The first block. It may be empty even if the list is not.
     head: ListBlock,
-    /// Blocks between, none of them empty.
+    /// The blocks between the head and the tail, all non-empty.
     body: Option<BlockTree>,
-    /// The last elements; there may be others though it is empty.
+    /// The last block. It may be empty even if the list is not.
     tail: ListBlock,
 }
 
 impl LongList {
-    /// A list without elements.
+    /// Creates an empty list.
     pub fn new() -> LongList {
         LongList::default()
     }
 
-    /// How many elements there are.
+    /// Returns the number of elements.
     #[inline]
     pub fn len(&self) -> usize {
         self.head.len() + self.body_len() + self.tail.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the list is empty.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The memory held. What clones share is counted for each.
+    /// Returns the memory usage in bytes. Shared memory is counted in full for every clone.
     #[inline]
     pub fn bytes(&self) -> usize {
         let body = self.body.as_ref().map_or(0, BlockTree::heap);
@@ -80,7 +80,8 @@ impl LongList {
         self.body.as_ref().map_or(0, BlockTree::len)
     }
 
-    /// The block that has the element at `index`, and the element's index in it.
+    /// Returns the block that contains the element at `index`, and the element's index within that
+    /// block.
     #[inline]
     fn find(&self, mut index: usize) -> Option<(&ListBlock, usize)> {
         if index < self.head.len() {
@@ -96,14 +97,15 @@ impl LongList {
         (index < self.tail.len()).then_some((&self.tail, index))
     }
 
-    /// The element at `index`.
+    /// Returns the element at `index`.
     #[inline]
     pub fn get(&self, index: usize) -> Option<Element<'_>> {
         let (block, at) = self.find(index)?;
         block.entries().range(at..at + 1).next()
     }
 
-    /// The elements at these indexes, as far as there are any, from both ends.
+    /// Returns a double-ended iterator over the elements at `indexes`, clamped to the length of the
+    /// list.
     pub fn range(&self, indexes: Range<usize>) -> ListElements<'_> {
         let end = indexes.end.min(self.len());
         let indexes = indexes.start.min(end)..end;
@@ -111,31 +113,31 @@ impl LongList {
         ListElements { list: self, indexes, front: none.clone(), back: none }
     }
 
-    /// All elements.
+    /// Returns an iterator over all elements.
     pub fn iter(&self) -> ListElements<'_> {
         self.range(0..self.len())
     }
 
-    /// Adds an element before the first.
+    /// Prepends an element.
     #[inline]
     pub fn push_front(&mut self, element: Element<'_>) {
-        if !self.head.takes_front(element.entry_bytes()) {
+        if !self.head.fits_front(element.entry_bytes()) {
             let head = std::mem::take(&mut self.head).trimmed();
             self.body = BlockTree::joined(Some(BlockTree::Block(head)), self.body.take());
         }
         self.head.push_front(element);
     }
 
-    /// Adds an element after the last.
+    /// Appends an element.
     #[inline]
     pub fn push_back(&mut self, element: Element<'_>) {
-        if !self.tail.takes_back(element.entry_bytes()) {
+        if !self.tail.fits_back(element.entry_bytes()) {
             self.push_tail();
         }
         self.tail.push_back(element);
     }
 
-    /// Makes the tail the last block of the body.
+    /// Moves the tail block to the end of the body, leaving an empty tail.
     fn push_tail(&mut self) {
         let tail = std::mem::take(&mut self.tail);
         if !tail.is_empty() {
@@ -144,26 +146,27 @@ impl LongList {
         }
     }
 
-    /// Takes the first element out.
+    /// Removes and returns the first element.
     pub fn pop_front(&mut self) -> Option<Vec<u8>> {
         self.pop(ListEnd::Front, |element| element.to_vec())
     }
 
-    /// Takes the last element out.
+    /// Removes and returns the last element.
     #[cfg(test)]
     pub(crate) fn pop_back(&mut self) -> Option<Vec<u8>> {
         self.pop(ListEnd::Back, |element| element.to_vec())
     }
 
-    /// Takes the element at an end out, and returns what `look` makes of it.
+    /// Removes the element at the given end, and returns the result of calling `read` on it.
     #[inline]
-    pub fn pop<R>(&mut self, end: ListEnd, look: impl FnOnce(Element<'_>) -> R) -> Option<R> {
-        self.at_hand(end).pop(end, look)
+    pub fn pop<R>(&mut self, end: ListEnd, read: impl FnOnce(Element<'_>) -> R) -> Option<R> {
+        self.end_block(end).pop(end, read)
     }
 
-    /// The block that has the first or the last element, if there is any: head or tail.
+    /// Returns the head or tail block, whichever contains the element at the given end. Refills an
+    /// empty end block from the body first.
     #[inline]
-    fn at_hand(&mut self, end: ListEnd) -> &mut ListBlock {
+    fn end_block(&mut self, end: ListEnd) -> &mut ListBlock {
         let (near, far) = match end {
             ListEnd::Front => (&mut self.head, &mut self.tail),
             ListEnd::Back => (&mut self.tail, &mut self.head),
@@ -177,7 +180,8 @@ impl LongList {
         near
     }
 
-    /// Changes the block that has the element at `index`, which is there. It must not become empty.
+    /// Applies `change` to the block that contains the element at `index`. The index must be in
+    /// bounds, and the block must not become empty.
     fn edit(&mut self, index: usize, mut change: impl FnMut(&mut ListBlock, usize)) {
         let (head, body) = (self.head.len(), self.body_len());
         if index < head {
@@ -194,26 +198,26 @@ impl LongList {
             new = block.used();
         });
         if new < SMALL_BYTES && new.ilog2() < old.ilog2() {
-            self.mend(first);
+            self.compact_block(first);
         }
     }
 
-    /// Sees to the block that begins at this index of the body and has become small. It gives back
-    /// what room it has, and becomes one with its neighbours if they have room.
+    /// Compacts the small block that starts at element `index` of the body: releases its spare
+    /// capacity and merges it with its neighbours if they have space.
     ///
-    /// This is done each time that a block has halved: the neighbours may have no room.
+    /// The neighbours may be too full, so this runs again each time the block's size halves.
     #[cold]
-    fn mend(&mut self, index: usize) {
+    fn compact_block(&mut self, index: usize) {
         let Some(body) = self.body.take() else { return };
         let end = index + body.find(index).0.len();
         let (before, behind) = body.split(end);
         self.body = BlockTree::rejoined(before, behind);
     }
 
-    /// Puts an element in the place of the one at `index`.
+    /// Replaces the element at `index`.
     ///
     /// # Panics
-    /// When there is none.
+    /// If `index` is out of bounds.
     pub fn set(&mut self, index: usize, element: Element<'_>) {
         let len = self.len();
         assert!(index < len, "element {index} of {len}");
@@ -228,13 +232,13 @@ impl LongList {
         self.append(rest);
     }
 
-    /// Adds an element before the one at `index`, or after the last.
+    /// Inserts an element at `index`, which may equal the length.
     ///
     /// # Panics
-    /// When the index is greater than the length.
+    /// If `index` is greater than the length.
     pub fn insert(&mut self, index: usize, element: Element<'_>) {
         match self.find(index) {
-            Some((block, _)) if block.takes(element.entry_bytes()) => {
+            Some((block, _)) if block.fits_bytes(element.entry_bytes()) => {
                 self.edit(index, |block, at| block.replace(at..at, element));
             }
             _ => {
@@ -245,11 +249,11 @@ impl LongList {
         }
     }
 
-    /// Removes the elements at these indexes. Many are better freed in steps: see
-    /// [`LongList::cut`].
+    /// Removes and immediately frees the elements at `indexes`. For a large range, use
+    /// [`LongList::cut`] and free the result incrementally.
     ///
     /// # Panics
-    /// When the range ends after the last element or before it begins.
+    /// If the range is out of bounds or its start is greater than its end.
     pub fn remove(&mut self, indexes: Range<usize>) {
         let len = self.len();
         assert!(
@@ -259,11 +263,11 @@ impl LongList {
         if indexes.is_empty() {
             return;
         }
-        // What is removed at an end is removed from a block at hand.
+        // For a removal at either end, first move the end block out of the tree.
         if indexes.start == 0 {
-            self.at_hand(ListEnd::Front);
+            self.end_block(ListEnd::Front);
         } else if indexes.end == len {
-            self.at_hand(ListEnd::Back);
+            self.end_block(ListEnd::Back);
         }
         let number = indexes.len();
         match self.find(indexes.start) {
@@ -274,10 +278,11 @@ impl LongList {
         }
     }
 
-    /// Takes the elements at these indexes out, as a list. It takes as long for many as for few.
+    /// Removes the elements at `indexes` and returns them as a list. The running time does not
+    /// depend on the size of the range.
     ///
     /// # Panics
-    /// When the range ends after the last element or before it begins.
+    /// If the range is out of bounds or its start is greater than its end.
     pub fn cut(&mut self, indexes: Range<usize>) -> LongList {
         let rest = self.split_off(indexes.end);
         let cut = self.split_off(indexes.start);
@@ -285,10 +290,10 @@ impl LongList {
         cut
     }
 
-    /// Takes the elements from `index` on out.
+    /// Removes the elements from `index` onwards and returns them as a list.
     ///
     /// # Panics
-    /// When the index is greater than the length.
+    /// If `index` is greater than the length.
     pub fn split_off(&mut self, index: usize) -> LongList {
         let len = self.len();
         assert!(index <= len, "element {index} of {len}");
@@ -308,7 +313,7 @@ impl LongList {
         rest
     }
 
-    /// Adds the elements of another list after the last.
+    /// Appends the elements of `other`.
     pub fn append(&mut self, mut other: LongList) {
         if other.is_empty() {
             return;
@@ -320,8 +325,8 @@ impl LongList {
         self.tail = other.tail;
     }
 
-    /// Appends some elements from the one at `at` on to `out`: about `budget` bytes of them, at
-    /// least one. Returns where to go on, or nothing at the end.
+    /// Serialises a piece of the list: appends about `budget` bytes of elements, and at least one
+    /// element, to `out`, starting at index `at`. Returns the next index, or `None` at the end.
     pub fn piece(&self, at: u64, budget: usize, out: &mut Vec<u8>) -> Option<u64> {
         let start = out.len();
         let mut index = usize::try_from(at).ok()?;
@@ -338,14 +343,14 @@ impl LongList {
         None
     }
 
-    /// Adds the elements of a piece after the last. Bytes that no [`LongList::piece`] would have
-    /// made are refused.
+    /// Appends the elements of a serialised piece. Rejects bytes that [`LongList::piece`] could not
+    /// have produced.
     pub fn take(&mut self, piece: &[u8]) -> Result<(), &'static str> {
         let mut entries = EntryRun::checked(piece)?;
         while !entries.is_empty() {
             let room = BLOCK_BYTES.saturating_sub(self.tail.used());
             let (some, rest) = entries.split_bytes(room);
-            if self.tail.takes(some.as_bytes().len()) {
+            if self.tail.fits_bytes(some.as_bytes().len()) {
                 self.tail.append(some);
                 entries = rest;
             } else {
@@ -355,8 +360,8 @@ impl LongList {
         Ok(())
     }
 
-    /// Frees a part of a list that was deleted, in some tens of microseconds. Returns whether there
-    /// is more.
+    /// Performs one step of lazily freeing a deleted list, which takes tens of microseconds.
+    /// Returns whether more remains.
     pub fn shrink(&mut self) -> bool {
         for _ in 0..BLOCKS_FREED {
             if BlockTree::pop(&mut self.body, ListEnd::Back).is_none() {
@@ -368,13 +373,13 @@ impl LongList {
     }
 }
 
-/// The elements of a range of indexes.
+/// A double-ended iterator over a range of a large list.
 #[derive(Clone, Debug)]
 pub struct ListElements<'a> {
     list: &'a LongList,
-    /// What is left.
+    /// The indexes of the remaining elements.
     indexes: Range<usize>,
-    /// What is left of the block at either end, once it was looked for.
+    /// The remaining elements of the current front block. Like `back`, it is loaded on demand.
     front: Iter<'a>,
     back: Iter<'a>,
 }
@@ -400,7 +405,7 @@ impl<'a> Iterator for ListElements<'a> {
         (self.indexes.len(), Some(self.indexes.len()))
     }
 
-    /// Block by block: what is done with all elements costs half as much so.
+    /// Iterates block by block, which takes half the time of repeated `next` calls.
     fn fold<B, F: FnMut(B, Element<'a>) -> B>(mut self, init: B, mut fold: F) -> B {
         let mut folded = init;
         while let Some((block, at)) = self.list.find(self.indexes.start)

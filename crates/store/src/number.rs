@@ -1,8 +1,7 @@
-//! Integers as Redis reads them from strings.
+//! Integer parsing that matches Redis.
 
-/// The digits of `text` as an integer, if it is written the one way in which Redis writes it: no
-/// plus sign, spaces, leading zeros or `-0`. So whatever reads as an integer can be stored as one
-/// and read back unchanged.
+/// Parses `text` as an integer in canonical form: no plus sign, spaces, leading zeros or `-0`. Any
+/// string that parses can therefore be stored as an integer and formatted back unchanged.
 #[inline]
 pub fn parse_int(text: &[u8]) -> Option<i64> {
     let (negative, digits) = match text {
@@ -12,7 +11,7 @@ pub fn parse_int(text: &[u8]) -> Option<i64> {
     let magnitude = match digits {
         [b'0'] if !negative => 0,
         [b'1'..=b'9', ..] if digits.len() <= 19 => {
-            // Nineteen nines are less than 2^64.
+            // Nineteen digits cannot overflow a `u64`.
             let mut magnitude = 0u64;
             for &digit in digits {
                 let digit = digit.wrapping_sub(b'0');
@@ -36,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn integers_are_read_as_they_are_written() {
+    fn only_canonical_integers_parse() {
         for value in [0, 1, -1, 9, 10, -10, i64::MAX, i64::MIN, i64::MAX - 1, 1_000_000_000_000] {
             assert_eq!(parse_int(value.to_string().as_bytes()), Some(value));
         }

@@ -1,4 +1,5 @@
-//! The *packed* form of a small collection: its elements one after another in one slice of bytes.
+//! The *packed* encoding of a small collection: all elements stored consecutively in one byte
+//! slice.
 //!
 //! ```text
 //! 0            2
@@ -6,7 +7,8 @@
 //! | entries    |
 //! ```
 //!
-//! An entry holds one element between two equal **marks**, which say what lies between them:
+//! An entry stores one element between two identical **marker** bytes, which encode its type and
+//! size:
 //!
 //! ```text
 //! first byte      entry                                       element
@@ -15,34 +17,37 @@
 //! 80 ..= e3       | 80 + i |                                  the integer i, from 0 to 99
 //! f0 ..= f3       | m  | length | bytes | length | m |        128 bytes or more
 //! f4 ..= fb       | m  | integer | m |                        any other integer
-//! fc              | fc | eight bytes | fc |                   a score that is no integer
+//! fc              | fc | eight bytes | fc |                   a non-integer score
 //! ```
 //!
-//! The length takes 1 to 4 bytes, the integer 1 to 8 (its sign extended); the mark says how many.
-//! Numbers are little-endian. The marks from e4 to ef and from fd on are free. So a collection
-//! takes two bytes more than its elements, and two for each of them (below 128 bytes).
+//! The marker gives the width of the length (1 to 4 bytes) or of the sign-extended integer (1 to 8
+//! bytes). Numbers are little-endian. Markers e4 to ef and fd to ff are unused. The overhead is two
+//! bytes per collection plus two bytes per element shorter than 128 bytes.
 //!
-//! - **One form**: bytes that read as an integer are stored as one, and every number takes as few
-//!   bytes as it can. So equal elements are equal entries, and a lookup compares what is stored
-//!   with what it would store, without formatting.
-//! - **Both ends**: lists are popped at both ends and sorted sets are read backwards. Without the
-//!   second mark, reaching the last element takes a walk over all entries, each step of which waits
-//!   for the one before. It costs one byte an element below 128 bytes, as the length behind each
-//!   entry of a listpack does. But it is the same code read from the other end, and an entry of
-//!   one byte needs no second mark: it is its own.
-//! - **Pairs**: a hash is keys and values in turn, a sorted set members and scores, by score and
-//!   then by member.
-//! - **Scores** are integers where that loses nothing (-0.0 would lose its sign), else the eight
-//!   bytes of the `f64` as they are. Bytes whose order is that of the numbers would gain nothing,
-//!   since the place of a score is found by a walk; and they would part -0.0 from 0.0, which are
-//!   one score.
+//! - **Canonical encoding**: a string that parses as an integer is stored as an integer, and every
+//!   number uses the fewest bytes possible. Equal elements therefore have equal entries, and a
+//!   lookup compares encoded values without formatting integers.
 //!
-//! [`Packed`] reads and [`PackedMut`] edits. All positions are found by a walk, so both are for
-//! collections of some hundred elements; they work, slowly, with [`ENTRIES_MAX`]. Bytes that
-//! come from elsewhere go through [`check`] first, or its like for a set, a hash or a sorted set. A
-//! reader of bytes that would be refused answers nonsense, but comes to an end and does not panic.
+//! - **Reverse traversal**: lists are popped at both ends, and sorted sets are read backwards.
+//!   Without the trailing marker, reaching the last element would require a scan of all entries,
+//!   with each load depending on the previous one. The marker costs one byte per element below 128
+//!   bytes, like the trailing length in a Redis listpack. Unlike that length, it uses the same
+//!   encoding in both directions, and a one-byte entry needs no second marker.
 //!
-//! A small set of integers has a tighter form: [`intset`].
+//! - **Pairs**: a hash alternates keys and values. A sorted set alternates members and scores,
+//!   ordered by score and then by member.
+//!
+//! - **Scores** are stored as integers when that is lossless (-0.0 would lose its sign), and
+//!   otherwise as the raw eight bytes of the `f64`. An order-preserving encoding would gain
+//!   nothing, because scores are found by linear scan. It would also distinguish -0.0 from 0.0,
+//!   which are equal scores.
+//!
+//! [`Packed`] reads a collection and [`PackedMut`] edits one. Both find positions by linear scan,
+//! so they suit a few hundred elements, although they work slowly up to [`ENTRIES_MAX`]. Untrusted
+//! bytes must first pass [`check`] or its equivalent for a set, hash or sorted set. Reading invalid
+//! bytes returns garbage, but always terminates and never panics.
+//!
+//! Small sets of integers have a more compact encoding: [`intset`].
 
 mod entry;
 pub mod intset;
@@ -51,14 +56,14 @@ mod run;
 use crate::number::parse_int;
 pub(crate) use entry::ELEMENT_BYTES_MAX;
 pub use entry::{DIGITS_MAX, Digits, Element, Text};
-use entry::{EntryForm, entry, entry_end, entry_start, holds};
+use entry::{EntryForm, entry, entry_end, entry_equals, entry_start};
 pub(crate) use run::EntryRun;
 use std::fmt;
 use std::ops::Range;
 
-/// The most entries of a packed collection; a pair is two.
+/// The maximum number of entries in a packed collection. A pair counts as two.
 pub(crate) const ENTRIES_MAX: usize = u16::MAX as usize;
-/// Bytes of the number of entries.
+/// The size in bytes of the header, which stores the entry count.
 const HEADER: usize = 2;
 
 /// A borrowed packed collection.
@@ -68,36 +73,36 @@ pub struct Packed<'a> {
 }
 
 impl Packed<'static> {
-    /// A collection without entries.
+    /// An empty collection.
     pub const EMPTY: Packed<'static> = Packed { bytes: &[] };
 }
 
 impl<'a> Packed<'a> {
-    /// The collection that these bytes hold. No bytes at all are an empty one.
+    /// Wraps encoded bytes. An empty slice is an empty collection.
     #[inline]
     pub fn new(bytes: &'a [u8]) -> Packed<'a> {
         Packed { bytes }
     }
 
-    /// The bytes.
+    /// Returns the encoded bytes.
     #[inline]
     pub fn as_bytes(self) -> &'a [u8] {
         self.bytes
     }
 
-    /// How many entries there are: two for each pair.
+    /// Returns the number of entries. A pair counts as two.
     #[inline]
     pub fn len(self) -> usize {
         self.bytes.first_chunk().map_or(0, |&number| usize::from(u16::from_le_bytes(number)))
     }
 
-    /// Whether there are none.
+    /// Returns whether the collection is empty.
     #[inline]
     pub fn is_empty(self) -> bool {
         self.len() == 0
     }
 
-    /// The element at `index`, found from the nearer end.
+    /// Returns the element at `index`, scanning from the nearer end.
     pub fn get(self, index: usize) -> Option<Element<'a>> {
         if index >= self.len() {
             return None;
@@ -105,13 +110,13 @@ impl<'a> Packed<'a> {
         self.element(self.offset(index)?)
     }
 
-    /// The elements.
+    /// Returns an iterator over the elements.
     #[inline]
     pub fn iter(self) -> Iter<'a> {
         Iter { bytes: self.bytes, front: HEADER, back: self.bytes.len(), left: self.len() }
     }
 
-    /// The elements at these indexes, as far as there are any.
+    /// Returns the elements at `indexes`, clamped to the length of the collection.
     pub fn range(self, indexes: Range<usize>) -> Iter<'a> {
         let end = indexes.end.min(self.len());
         let start = indexes.start.min(end);
@@ -120,36 +125,35 @@ impl<'a> Packed<'a> {
         Iter { bytes: self.bytes, front: bytes.start, back: bytes.end, left }
     }
 
-    /// The pairs of a hash.
+    /// Returns the key-value pairs of a hash.
     #[inline]
     pub fn pairs(self) -> PackedPairs<'a> {
         self.iter().pairs()
     }
 
-    /// The members of a sorted set with their scores.
+    /// Returns the members of a sorted set with their scores.
     #[inline]
     pub fn scores(self) -> Scores<'a> {
         self.iter().scores()
     }
 
-    /// The index of the first entry that holds `element`.
+    /// Returns the index of the first entry equal to `element`.
     pub fn find(self, element: Element<'_>) -> Option<usize> {
         self.search(element, 1).map(|(index, _)| index)
     }
 
-    /// The index of the entry that holds this key and the value after it, of a hash; or of a
-    /// member, and its score.
+    /// Looks up a hash key or a sorted set member. Returns its entry index and its value or score.
     pub(crate) fn find_pair(self, key: Element<'_>) -> Option<(usize, Element<'a>)> {
         let (index, end) = self.search(key, 2)?;
         Some((index, self.element(end)?))
     }
 
-    /// Finds a member of a sorted set, and the place before which all is less than the member with this
-    /// score: in one walk.
+    /// Finds, in a single scan of a sorted set, both the existing entry for `member` and the
+    /// insertion point for `(score, member)`.
     ///
-    /// Scores are compared as numbers, members with equal ones by their bytes.
-    fn locate(self, score: f64, member: Element<'_>) -> Locus {
-        let mark = member.0.mark();
+    /// Scores are compared numerically. Members with equal scores are compared bytewise.
+    fn locate(self, score: f64, member: Element<'_>) -> MemberPosition {
+        let mark = member.0.marker();
         let (mut at, mut place, mut found) = (HEADER, None, None);
         for _ in 0..self.len() / 2 {
             let Ok(value) = entry_end(self.bytes, at) else { break };
@@ -163,7 +167,10 @@ impl<'a> Packed<'a> {
                 };
                 place = (!is_before).then_some(at);
             }
-            if found.is_none() && self.bytes[at] == mark && holds(self.bytes, at, value, member.0) {
+            if found.is_none()
+                && self.bytes[at] == mark
+                && entry_equals(self.bytes, at, value, member.0)
+            {
                 found = Some(FoundPair { start: at, value, end, score: theirs() });
             }
             if found.is_some() && place.is_some() {
@@ -171,18 +178,18 @@ impl<'a> Packed<'a> {
             }
             at = end;
         }
-        Locus { place: place.unwrap_or(at), found }
+        MemberPosition { place: place.unwrap_or(at), found }
     }
 
-    /// The index of the first entry that holds `element`, among those that begin a group of
-    /// `stride`, and where it ends.
+    /// Returns the index and end offset of the first entry equal to `element`. Compares only
+    /// entries whose index is a multiple of `stride`.
     #[inline]
     fn search(self, element: Element<'_>, stride: usize) -> Option<(usize, usize)> {
-        let mark = element.0.mark();
+        let mark = element.0.marker();
         let mut at = HEADER;
         for group in 0..self.len() / stride {
             let end = entry_end(self.bytes, at).ok()?;
-            if self.bytes[at] == mark && holds(self.bytes, at, end, element.0) {
+            if self.bytes[at] == mark && entry_equals(self.bytes, at, end, element.0) {
                 return Some((group * stride, end));
             }
             at = self.skip(end, stride - 1)?;
@@ -190,28 +197,28 @@ impl<'a> Packed<'a> {
         None
     }
 
-    /// The element of the entry that begins at `at`.
+    /// Decodes the entry that starts at offset `at`.
     #[inline]
     fn element(self, at: usize) -> Option<Element<'a>> {
         let end = entry_end(self.bytes, at).ok()?;
         Some(Element(entry(self.bytes, at, end)))
     }
 
-    /// Where so many entries end that begin at `at`.
+    /// Returns the offset that is `entries` entries after offset `at`.
     #[inline]
     fn skip(self, at: usize, entries: usize) -> Option<usize> {
         (0..entries).try_fold(at, |at, _| entry_end(self.bytes, at).ok())
     }
 
-    /// Where so many entries begin that end at `end`.
+    /// Returns the offset that is `entries` entries before offset `end`.
     #[inline]
     fn skip_back(self, end: usize, entries: usize) -> Option<usize> {
         let at = (0..entries).try_fold(end, |end, _| entry_start(self.bytes, end))?;
         (at >= HEADER).then_some(at)
     }
 
-    /// Where the entry at `index` begins, or where the last one ends. Bytes that [`check`] refuses
-    /// may have no such place.
+    /// Returns the offset of the entry at `index`, or the end offset if `index` equals the length.
+    /// May return `None` for bytes that [`check`] rejects.
     fn offset(self, index: usize) -> Option<usize> {
         let after = self.len().checked_sub(index)?;
         if index <= after {
@@ -221,7 +228,7 @@ impl<'a> Packed<'a> {
         }
     }
 
-    /// Where the entries at these indexes lie.
+    /// Returns the byte range of the entries at `indexes`.
     fn offsets(self, indexes: Range<usize>) -> Option<Range<usize>> {
         let len = self.len();
         assert!(indexes.start <= indexes.end && indexes.end <= len, "entries {indexes:?} of {len}");
@@ -244,10 +251,10 @@ impl<'a> IntoIterator for Packed<'a> {
     }
 }
 
-/// The elements of a packed collection, from both ends.
+/// A double-ended iterator over the elements of a packed collection.
 ///
-/// It does not promise their number (`ExactSizeIterator`): bytes that [`check`] refuses may have
-/// fewer than they say.
+/// It does not implement `ExactSizeIterator`, because bytes that [`check`] rejects may contain
+/// fewer entries than their header claims.
 #[derive(Clone, Debug)]
 pub struct Iter<'a> {
     bytes: &'a [u8],
@@ -257,19 +264,21 @@ pub struct Iter<'a> {
 }
 
 impl<'a> Iter<'a> {
-    /// Whether there are no more.
+    /// Returns whether the iterator is exhausted.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.left == 0
     }
 
-    /// The elements two by two: those of a hash, from the index of a key on.
+    /// Groups the elements into the key-value pairs of a hash. The iterator must be positioned at a
+    /// key.
     #[inline]
     pub fn pairs(self) -> PackedPairs<'a> {
         PackedPairs { elements: self }
     }
 
-    /// The elements as members and scores: those of a sorted set, from the index of a member on.
+    /// Groups the elements into the members and scores of a sorted set. The iterator must be
+    /// positioned at a member.
     #[inline]
     pub fn scores(self) -> Scores<'a> {
         Scores { pairs: self.pairs() }
@@ -319,7 +328,7 @@ impl<'a> DoubleEndedIterator for Iter<'a> {
     }
 }
 
-/// The pairs of a packed hash, from both ends.
+/// A double-ended iterator over the key-value pairs of a packed hash.
 #[derive(Clone, Debug)]
 pub struct PackedPairs<'a> {
     elements: Iter<'a>,
@@ -348,13 +357,14 @@ impl<'a> DoubleEndedIterator for PackedPairs<'a> {
     }
 }
 
-/// The members of a packed sorted set with their scores, from both ends.
+/// A double-ended iterator over the members and scores of a packed sorted set.
 #[derive(Clone, Debug)]
 pub struct Scores<'a> {
     pairs: PackedPairs<'a>,
 }
 
-/// A pair as member and score. Bytes in place of a score, which [`check_scores`] refuses, are 0.
+/// Converts a pair to a member and its score. A string in the score position, which
+/// [`check_scores`] rejects, is read as 0.
 fn scored<'a>((member, score): (Element<'a>, Element<'a>)) -> (Element<'a>, f64) {
     (member, score.score().unwrap_or_default())
 }
@@ -380,8 +390,8 @@ impl<'a> DoubleEndedIterator for Scores<'a> {
     }
 }
 
-/// Why an edit was not made: there would be more than [`ENTRIES_MAX`] entries, or more than
-/// [`ELEMENT_BYTES_MAX`] bytes. The collection is as it was.
+/// The error returned when an edit would exceed [`ENTRIES_MAX`] entries or [`ELEMENT_BYTES_MAX`]
+/// bytes. The collection is left unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Full;
 
@@ -396,32 +406,32 @@ impl fmt::Display for Full {
 
 impl std::error::Error for Full {}
 
-/// Where a member of a sorted set belongs, and where it is: offsets of bytes.
-struct Locus {
+/// The insertion point of a sorted set member and its existing entry, if any, as byte offsets.
+struct MemberPosition {
     place: usize,
     found: Option<FoundPair>,
 }
 
-/// A member with its score.
+/// The byte offsets and score of an existing sorted set member.
 struct FoundPair {
     start: usize,
-    /// Where the score begins.
+    /// The offset of the score entry.
     value: usize,
     end: usize,
     score: f64,
 }
 
-/// A packed collection that is edited in place, one move of the bytes behind the place an edit.
+/// A packed collection that is edited in place. Each edit shifts the following bytes once.
 ///
-/// It is meant for bytes that [`check`] accepts. What edits make of others is nonsense, but bounded
-/// and without a panic of its own.
+/// The bytes should pass [`check`]. Editing invalid bytes produces garbage, but takes bounded time
+/// and causes no additional panics.
 #[derive(Debug)]
 pub struct PackedMut<'a> {
     bytes: &'a mut Vec<u8>,
 }
 
 impl<'a> PackedMut<'a> {
-    /// The collection that these bytes hold. No bytes at all become an empty one.
+    /// Wraps encoded bytes for editing. An empty vector is initialised as an empty collection.
     pub fn new(bytes: &'a mut Vec<u8>) -> PackedMut<'a> {
         if bytes.len() < HEADER {
             bytes.clear();
@@ -430,125 +440,127 @@ impl<'a> PackedMut<'a> {
         PackedMut { bytes }
     }
 
-    /// The collection, to be read.
+    /// Returns a read-only view of the collection.
     #[inline]
     pub fn as_ref(&self) -> Packed<'_> {
         Packed::new(self.bytes)
     }
 
-    /// Adds an element after the last.
+    /// Appends an element.
     pub fn push_back(&mut self, element: Element<'_>) -> Result<(), Full> {
         let end = self.bytes.len();
-        self.put(end..end, 0, &[element])
+        self.splice(end..end, 0, &[element])
     }
 
-    /// Adds an element before the first.
+    /// Prepends an element.
     pub fn push_front(&mut self, element: Element<'_>) -> Result<(), Full> {
-        self.put(HEADER..HEADER, 0, &[element])
+        self.splice(HEADER..HEADER, 0, &[element])
     }
 
-    /// Adds an element before the one at `index`, or after the last.
+    /// Inserts an element at `index`, which may equal the length.
     ///
     /// # Panics
-    /// When the index is greater than the number of entries.
+    /// If `index` is greater than the number of entries.
     pub fn insert(&mut self, index: usize, element: Element<'_>) -> Result<(), Full> {
         self.insert_all(index, &[element])
     }
 
-    /// Adds elements, as [`PackedMut::insert`] adds one, with one move: a pair of a hash or a
-    /// sorted set. Either all are added or none.
+    /// Like [`PackedMut::insert`], but inserts several elements, such as a hash or sorted set pair,
+    /// with a single shift. Inserts all of them or none.
     ///
     /// # Panics
-    /// When the index is greater than the number of entries.
+    /// If `index` is greater than the number of entries.
     pub(crate) fn insert_all(
         &mut self,
         index: usize,
         elements: &[Element<'_>],
     ) -> Result<(), Full> {
         match self.as_ref().offsets(index..index) {
-            Some(bytes) => self.put(bytes, 0, elements),
+            Some(bytes) => self.splice(bytes, 0, elements),
             None => Ok(()),
         }
     }
 
-    /// Puts an element in the place of another.
+    /// Replaces the element at `index`.
     ///
     /// # Panics
-    /// When there is no element at `index`.
+    /// If `index` is out of bounds.
     pub fn replace(&mut self, index: usize, element: Element<'_>) -> Result<(), Full> {
         match self.as_ref().offsets(index..index + 1) {
-            Some(bytes) => self.put(bytes, 1, &[element]),
+            Some(bytes) => self.splice(bytes, 1, &[element]),
             None => Ok(()),
         }
     }
 
-    /// Removes an element.
+    /// Removes the element at `index`.
     ///
     /// # Panics
-    /// When there is no element at `index`.
+    /// If `index` is out of bounds.
     pub fn remove(&mut self, index: usize) {
         self.remove_range(index..index + 1);
     }
 
-    /// Removes the elements at these indexes.
+    /// Removes the elements at `indexes`.
     ///
     /// # Panics
-    /// When the range ends after the last element or before it begins.
+    /// If the range is out of bounds or its start is greater than its end.
     pub fn remove_range(&mut self, indexes: Range<usize>) {
         let number = indexes.len();
         if let Some(bytes) = self.as_ref().offsets(indexes) {
-            open(self.bytes, bytes, 0);
-            self.count(number, 0);
+            resize_range(self.bytes, bytes, 0);
+            self.update_count(number, 0);
         }
     }
 
-    /// Sets the value of a key of a hash. Returns whether the key is new.
+    /// Sets the value of a hash key. Returns whether the key is new.
     pub(crate) fn set_pair(&mut self, key: Element<'_>, value: Element<'_>) -> Result<bool, Full> {
         let found = self.as_ref().search(key, 2).map(|(_, old)| old);
         match found.and_then(|old| Some(old..entry_end(self.bytes, old).ok()?)) {
-            Some(old) => self.put(old, 1, &[value]).map(|()| false),
+            Some(old) => self.splice(old, 1, &[value]).map(|()| false),
             None => {
                 let end = self.bytes.len();
-                self.put(end..end, 0, &[key, value]).map(|()| true)
+                self.splice(end..end, 0, &[key, value]).map(|()| true)
             }
         }
     }
 
-    /// Removes a key of a hash, or a member of a sorted set. Returns whether it was there.
+    /// Removes a hash key or a sorted set member. Returns whether it was present.
     pub(crate) fn remove_pair(&mut self, key: Element<'_>) -> bool {
         let Some((index, _)) = self.as_ref().find_pair(key) else { return false };
         self.remove_range(index..index + 2);
         true
     }
 
-    /// Sets the score of a member of a sorted set. Returns the score it had.
+    /// Sets the score of a sorted set member and returns the previous score.
     ///
-    /// A member that goes to another place is removed and added: two moves of bytes.
+    /// If the member's position changes, it is removed and reinserted, which shifts the bytes
+    /// twice.
     ///
     /// # Panics
-    /// When the score is not a number.
+    /// If `score` is NaN.
     pub fn set_score(&mut self, member: Element<'_>, score: f64) -> Result<Option<f64>, Full> {
         let pair = [member, Element::from_score(score)];
-        let Locus { place, found } = self.as_ref().locate(score, member);
+        let MemberPosition { place, found } = self.as_ref().locate(score, member);
         let Some(FoundPair { start, value, end, score: old }) = found else {
-            return self.put(place..place, 0, &pair).map(|()| None);
+            return self.splice(place..place, 0, &pair).map(|()| None);
         };
         if place == start || place == end {
             if old.to_bits() != score.to_bits() {
-                self.put(value..end, 1, &pair[1..])?;
+                self.splice(value..end, 1, &pair[1..])?;
             }
             return Ok(Some(old));
         }
-        // The pair leaves its place, which moves those behind it.
-        open(self.bytes, start..end, 0);
-        self.count(2, 0);
+        // Removing the pair shifts the following entries, so the insertion point may need
+        // adjusting.
+        resize_range(self.bytes, start..end, 0);
+        self.update_count(2, 0);
         let place = if place > start { place - (end - start) } else { place };
-        self.put(place..place, 0, &pair)?;
+        self.splice(place..place, 0, &pair)?;
         Ok(Some(old))
     }
 
-    /// Puts `elements` in the place of the `removed` entries that lie at `range`.
-    fn put(
+    /// Replaces the byte range `range`, which contains `removed` entries, with `elements`.
+    fn splice(
         &mut self,
         range: Range<usize>,
         removed: usize,
@@ -562,26 +574,27 @@ impl<'a> PackedMut<'a> {
         if len.saturating_sub(removed) + added > ENTRIES_MAX || is_too_long {
             return Err(Full);
         }
-        let mut room = open(self.bytes, range, room);
+        let mut room = resize_range(self.bytes, range, room);
         for Element(form) in elements {
             let (entry, rest) = room.split_at_mut(form.size());
             form.write(entry);
             room = rest;
         }
-        self.count(removed, added);
+        self.update_count(removed, added);
         Ok(())
     }
 
-    /// Corrects the number of entries.
-    fn count(&mut self, removed: usize, added: usize) {
+    /// Updates the entry count in the header.
+    fn update_count(&mut self, removed: usize, added: usize) {
         let number = self.as_ref().len().saturating_sub(removed) + added;
         let number = u16::try_from(number).unwrap_or(u16::MAX);
         self.bytes[..HEADER].copy_from_slice(&number.to_le_bytes());
     }
 }
 
-/// Makes `room` bytes of those at `range`, and returns them to be written.
-fn open(bytes: &mut Vec<u8>, range: Range<usize>, room: usize) -> &mut [u8] {
+/// Resizes the byte range `range` to `room` bytes, shifting the following bytes, and returns it for
+/// writing.
+fn resize_range(bytes: &mut Vec<u8>, range: Range<usize>, room: usize) -> &mut [u8] {
     let Range { start, end } = range;
     let (old, new) = (bytes.len(), bytes.len() - (end - start) + room);
     if new > old {
@@ -592,25 +605,25 @@ fn open(bytes: &mut Vec<u8>, range: Range<usize>, room: usize) -> &mut [u8] {
     &mut bytes[start..start + room]
 }
 
-/// Says whether these bytes are a packed list, as edits would have made it.
+/// Validates that `bytes` is a canonically encoded packed list.
 pub fn check(bytes: &[u8]) -> Result<(), &'static str> {
     check_entries(bytes, |_, form| check_element(form))
 }
 
-/// Says whether these bytes are a packed set.
+/// Validates that `bytes` is a packed set.
 pub(crate) fn check_set(bytes: &[u8]) -> Result<(), &'static str> {
     check(bytes)?;
     check_distinct(Packed::new(bytes).iter())
 }
 
-/// Says whether these bytes are a packed hash.
+/// Validates that `bytes` is a packed hash.
 pub(crate) fn check_pairs(bytes: &[u8]) -> Result<(), &'static str> {
     check(bytes)?;
     check_even(bytes)?;
     check_distinct(Packed::new(bytes).pairs().map(|(key, _)| key))
 }
 
-/// Says whether these bytes are a packed sorted set, in order.
+/// Validates that `bytes` is a correctly ordered packed sorted set.
 pub fn check_scores(bytes: &[u8]) -> Result<(), &'static str> {
     check_entries(bytes, |index, form| {
         if index.is_multiple_of(2) { check_element(form) } else { check_score(form) }
@@ -626,7 +639,8 @@ pub fn check_scores(bytes: &[u8]) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Checks everything but what the elements are, which `check` does, given the index.
+/// Validates the header and the framing of each entry. Calls `check` with each index and element to
+/// validate the content.
 fn check_entries<'a>(
     bytes: &'a [u8],
     check: impl Fn(usize, EntryForm<'a>) -> Result<(), &'static str>,
@@ -643,12 +657,12 @@ fn check_entries<'a>(
     if at == bytes.len() { Ok(()) } else { Err("bytes after the last entry") }
 }
 
-/// Checks the entry that begins at `at`, but for what the element is; returns that, and where the
-/// entry ends.
+/// Validates the framing of the entry at offset `at`, but not its content. Returns the element and
+/// the entry's end offset.
 fn check_entry(bytes: &[u8], at: usize) -> Result<(EntryForm<'_>, usize), &'static str> {
     let end = entry_end(bytes, at)?;
     let form = entry(bytes, at, end);
-    if form.mark() != bytes[at] {
+    if form.marker() != bytes[at] {
         return Err("a number in more bytes than it needs");
     }
     if entry_start(bytes, end) != Some(at) {
@@ -662,8 +676,8 @@ fn check_even(bytes: &[u8]) -> Result<(), &'static str> {
     if even { Ok(()) } else { Err("half a pair") }
 }
 
-/// Checks that no two are equal. It sorts them: comparing each with each would let a peer ask for
-/// two thousand million comparisons.
+/// Validates that the elements are distinct by sorting them. With pairwise comparison, a peer's
+/// input could force two billion comparisons.
 fn check_distinct<'a>(elements: impl Iterator<Item = Element<'a>>) -> Result<(), &'static str> {
     let mut forms: Vec<EntryForm<'_>> = elements.map(|element| element.0).collect();
     forms.sort_unstable();

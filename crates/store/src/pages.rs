@@ -1,26 +1,28 @@
-//! Pages: the one way in which items leave a table as bytes.
+//! The block format in which items are serialised.
 //!
-//! Snapshots of replicas, backups and what is streamed between nodes are blocks, one after the
-//! other. Each has a checksum over its kind and content: such streams cross disks and networks, and
-//! are kept for long.
+//! Replica snapshots, backups and transfers between nodes are all sequences of blocks. Each block
+//! has a checksum over its kind and content, because these streams cross disks and networks and may
+//! be stored for a long time.
 //!
 //! ```text
 //! block: | kind, 1 | bytes, 4 | checksum, 4 | content |      numbers are little-endian
 //! items: | table, 1 | item | item | ..
-//!  item: | key, 3 | flags, 1 | value, 4 | used, 4 | expiry, 8 | metadata, 2 and so many | key | value |
-//!  page: | table, 1 | some more of the value |                   of a string
-//!        | table, 1 | 1 if there is more, 1 | a piece |          of a large collection
+//!  item: | key length, 3 | flags, 1 | value length, 4 | last access, 4 | expiry, 8 |
+//!        | metadata length, 2 | metadata | key | value |
+//!  page: | table, 1 | next bytes of the value |                  for a string
+//!        | table, 1 | 1 if more follows, 1 | piece |             for a large collection
 //! ```
 //!
-//! Flags say which of the optional parts there are, and above them stands the value's
-//! [`Encoding`]. A value of more than [`PAGE_BYTES`] is not in its item, nor is any [`Large`] collection:
-//! it follows in pages. Of each
-//! table one such value is under way at a time, so its pages belong to the last item of the table
-//! that has some to come. In between there may be blocks of any sort. So a value of any length is
-//! copied, sent and written in pieces, and none of them is long.
+//! The low flag bits mark the optional fields that are present, and the high bits hold the value's
+//! [`Encoding`].
 //!
-//! Metadata is room for what items of other tables will carry. This version has none, and refuses an
-//! item that does.
+//! A value longer than [`PAGE_BYTES`], or any [`Large`] collection, is omitted from its item and
+//! follows in *pages*. Each table has at most one such value open at a time, so a page belongs to
+//! the table's last incomplete item. Other blocks may appear between the pages. A value of any size
+//! is thus copied, sent and written in small pieces.
+//!
+//! The metadata field is reserved for future table types. This version never writes it, and rejects
+//! items that have it.
 
 use crate::item::{ItemRef, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::large::Large;
@@ -31,17 +33,17 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Bytes that are not what was written, or were written by a version that knows more.
+/// The error for bytes that are corrupt or were written by a newer version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damaged {
-    /// Where in the entry or stream, in bytes from its start.
+    /// The byte offset from the start of the log entry or stream.
     pub at: u64,
-    /// What is wrong there.
+    /// A description of the problem.
     pub what: String,
 }
 
 impl Damaged {
-    /// Bytes at `at` are wrong.
+    /// Creates an error for the bytes at offset `at`.
     pub fn new(at: usize, what: impl Into<String>) -> Damaged {
         Damaged { at: at as u64, what: what.into() }
     }
@@ -55,50 +57,51 @@ impl fmt::Display for Damaged {
 
 impl std::error::Error for Damaged {}
 
-/// Bytes of a block before its content.
+/// The size of a block header in bytes.
 pub const BLOCK_BYTES: usize = 9;
-/// A block of items that is longer is followed by another one.
+/// The size in bytes after which the writer starts a new block of items.
 const ITEMS_BYTES: usize = 1 << 20;
-/// A longer value leaves its table in pages, none of which is longer.
+/// The page size in bytes. Longer values are split into pages.
 pub(crate) const PAGE_BYTES: usize = 256 << 10;
-/// No block is longer: it holds what one transaction prepared.
+/// The maximum size of a block in bytes. One block must be able to hold a whole prepared
+/// transaction.
 pub const BLOCK_BYTES_MAX: usize = 1 << 31;
-/// Bytes of an item before its expiry and key: none has fewer.
+/// The size of an item's fixed header in bytes, which is also the minimum size of an item.
 pub const ITEM_BYTES: usize = 12;
-/// Flag: the item expires.
+/// The flag for an item that has an expiry.
 const EXPIRES: u8 = 1;
-/// Flag: the item has metadata.
+/// The flag for an item that has metadata.
 const METADATA: u8 = 1 << 1;
-/// Flag: the item's value follows in pages.
+/// The flag for an item whose value follows in pages.
 const PAGED: u8 = 1 << 2;
-/// Where the number of the value's encoding begins.
+/// The position of the encoding number in the flags byte.
 const ENCODING_SHIFT: u32 = 3;
-/// The same in version 1 of images, which knew neither metadata nor pages.
+/// The position of the encoding number in version 1 images, which had no metadata or page flags.
 const ENCODING_SHIFT_1: u32 = 1;
 
-/// What a block holds.
+/// The type of a block's content.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum BlockKind {
-    /// What the stream is of.
+    /// The header that describes the stream.
     Head = 1,
     /// A prepared transaction.
     Intent = 2,
-    /// An outcome that is not confirmed everywhere.
+    /// A transaction outcome that not all participants have confirmed.
     Outcome = 3,
-    /// What is over of a node's transactions.
+    /// The finished transactions of one node.
     Ends = 4,
-    /// Items of a table.
+    /// Items of one table.
     Items = 5,
-    /// The stream's end, and how many items it had.
+    /// The end of the stream, with the total item count.
     End = 6,
-    /// Some more of a value that is long.
+    /// The next part of a paged value.
     Page = 7,
-    /// The replication state of a copy of eventual tables.
+    /// The replication state of a replica of eventual tables.
     Watermark = 8,
 }
 
 impl BlockKind {
-    /// The kind of a block, by its first byte.
+    /// Decodes the first byte of a block. Returns `None` for an unknown kind.
     pub fn read(byte: u8) -> Option<BlockKind> {
         let kinds = [
             BlockKind::Head,
@@ -114,7 +117,7 @@ impl BlockKind {
     }
 }
 
-/// Writes a block of state.
+/// Appends a block that contains `value` as MessagePack.
 pub fn put_value(out: &mut Vec<u8>, kind: BlockKind, value: &impl Serialize) {
     let start = begin_block(out, kind);
     let written = rmp_serde::encode::write(out, value);
@@ -138,7 +141,7 @@ fn end_block(out: &mut [u8], start: usize) {
     out[start + 5..content].copy_from_slice(&checksum.to_le_bytes());
 }
 
-/// The checksum of a block.
+/// Returns the CRC-32 of a block's kind and content.
 pub fn checksum(kind: u8, content: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&[kind]);
@@ -146,23 +149,24 @@ pub fn checksum(kind: u8, content: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Writes blocks of items.
+/// A writer for blocks of items.
 pub struct ItemsWriter<'a> {
     out: &'a mut Vec<u8>,
     table: TableIndex,
-    /// Where the open block begins.
+    /// The offset of the open block in `out`.
     start: usize,
 }
 
 impl<'a> ItemsWriter<'a> {
-    /// Begins a block with items of a table.
+    /// Starts a block for the items of `table`.
     pub fn begin(out: &'a mut Vec<u8>, table: TableIndex) -> ItemsWriter<'a> {
         let start = begin_block(out, BlockKind::Items);
         out.push(table.into());
         ItemsWriter { out, table, start }
     }
 
-    /// Writes an item. True: its value is long and left out; its pages are to follow.
+    /// Appends an item. Returns `true` if the value was omitted and the caller must write its
+    /// pages.
     #[inline]
     pub fn put(&mut self, item: &ItemRef<'_>) -> bool {
         let (key, expires) = (item.key(), item.expires());
@@ -181,7 +185,7 @@ impl<'a> ItemsWriter<'a> {
         head[0..4].copy_from_slice(&(key.len() as u32).to_le_bytes());
         head[3] = flags | item.encoding().number() << ENCODING_SHIFT;
         head[4..8].copy_from_slice(&(value.len() as u32).to_le_bytes());
-        head[8..12].copy_from_slice(&item.used().to_le_bytes());
+        head[8..12].copy_from_slice(&item.last_access().to_le_bytes());
         self.out.extend_from_slice(&head);
         if let Some(Millis(expires)) = expires {
             self.out.extend_from_slice(&expires.to_le_bytes());
@@ -193,7 +197,7 @@ impl<'a> ItemsWriter<'a> {
         paged
     }
 
-    /// Ends the block; one without items was never there.
+    /// Finishes the block, or removes it if it has no items.
     pub fn end(self) {
         if self.out.len() == self.start + BLOCK_BYTES + 1 {
             self.out.truncate(self.start);
@@ -203,8 +207,8 @@ impl<'a> ItemsWriter<'a> {
     }
 }
 
-/// Writes one page: some of a long value from `at` on. Returns where the next one begins, if there is
-/// more.
+/// Appends one page of `value`, starting at position `at`. Returns the position of the next page,
+/// or `None` after the last page.
 pub(crate) fn put_page(
     out: &mut Vec<u8>,
     table: TableIndex,
@@ -232,22 +236,22 @@ pub(crate) fn put_page(
     next
 }
 
-/// An item as it comes out of its pages.
+/// An item decoded from blocks.
 #[derive(Clone, Copy, Debug)]
 pub struct PagedItem<'a> {
-    /// Its table.
+    /// The item's table.
     pub table: TableIndex,
-    /// Its key.
+    /// The key.
     pub key: &'a [u8],
-    /// Its value.
+    /// The value.
     pub value: Value<'a>,
-    /// When it expires, if it does.
+    /// The expiry time, if any.
     pub expires: Option<Millis>,
-    /// The second in which it was last used.
-    pub used: u32,
+    /// The last-access time, in seconds since the Unix epoch.
+    pub last_access: u32,
 }
 
-/// What an item says of itself before its key.
+/// The decoded fields that precede an item's key.
 #[derive(Clone, Copy, Debug)]
 struct ItemHead {
     key: usize,
@@ -255,22 +259,22 @@ struct ItemHead {
     paged: bool,
     encoding: Encoding,
     expires: Option<Millis>,
-    used: u32,
+    last_access: u32,
 }
 
 impl ItemHead {
-    /// The first item's, and what follows it.
+    /// Decodes the header at the start of `bytes`, and returns it with the remaining bytes.
     #[inline]
     fn read(bytes: &[u8], is_version_1: bool) -> Result<(ItemHead, &[u8]), &'static str> {
-        const SENSELESS: &str = "an item without sense";
+        const MALFORMED: &str = "an item without sense";
         let (&[k0, k1, k2, flags, v0, v1, v2, v3, u0, u1, u2, u3], mut rest) =
-            bytes.split_first_chunk::<ITEM_BYTES>().ok_or(SENSELESS)?;
+            bytes.split_first_chunk::<ITEM_BYTES>().ok_or(MALFORMED)?;
         let shift = if is_version_1 { ENCODING_SHIFT_1 } else { ENCODING_SHIFT };
         let encoding = Encoding::from_number(flags >> shift)
             .ok_or("a value whose encoding this version does not know")?;
         let mut expires = None;
         if flags & EXPIRES != 0 {
-            let (moment, behind) = rest.split_first_chunk().ok_or(SENSELESS)?;
+            let (moment, behind) = rest.split_first_chunk().ok_or(MALFORMED)?;
             expires = Some(Millis(u64::from_le_bytes(*moment)));
             rest = behind;
         }
@@ -287,14 +291,14 @@ impl ItemHead {
             paged: !is_version_1 && flags & PAGED != 0,
             encoding,
             expires,
-            used: u32::from_le_bytes([u0, u1, u2, u3]),
+            last_access: u32::from_le_bytes([u0, u1, u2, u3]),
         };
         Ok((head, rest))
     }
 
     fn item<'a>(self, table: TableIndex, key: &'a [u8], value: Value<'a>) -> PagedItem<'a> {
-        let ItemHead { expires, used, .. } = self;
-        PagedItem { table, key, value, expires, used }
+        let ItemHead { expires, last_access, .. } = self;
+        PagedItem { table, key, value, expires, last_access }
     }
 }
 
@@ -316,16 +320,16 @@ impl fmt::Display for UnreadableKey {
     }
 }
 
-/// Puts items together again from blocks of items and of pages. Errors say what is wrong.
+/// A decoder that reassembles items from item blocks and pages. Its errors describe the defect.
 ///
 /// A value that cannot be decoded is not an error. The reader skips it, and the caller must check
 /// [`PagesReader::take_unreadable`].
 #[derive(Debug)]
 pub struct PagesReader {
-    /// Of each table the long value that is under way.
+    /// The incomplete paged value of each table.
     open: BTreeMap<TableIndex, OpenItem>,
     is_version_1: bool,
-    /// The hash of large collections.
+    /// The hasher for decoded large collections.
     hasher: KeyHasher,
     unreadable: Vec<UnreadableKey>,
 }
@@ -341,15 +345,16 @@ struct OpenItem {
 }
 
 impl PagesReader {
-    /// Reads blocks of the present version, or of version 1. Large collections are to have this hash.
+    /// Creates a reader for the current format, or for version 1. Decoded large collections use
+    /// `hasher`.
     pub fn of_version(is_version_1: bool, hasher: KeyHasher) -> PagesReader {
         PagesReader { open: BTreeMap::new(), is_version_1, hasher, unreadable: Vec::new() }
     }
 
-    /// Takes the content of a block of items, and passes on those that are whole.
+    /// Decodes the content of an item block and passes each complete item to `put`.
     ///
     /// # Errors
-    /// When it is not what was written, or `put` says so.
+    /// Fails if the block is malformed or `put` returns an error.
     pub fn items(
         &mut self,
         content: &[u8],
@@ -391,10 +396,10 @@ impl PagesReader {
         Ok(())
     }
 
-    /// Takes the content of a page, and passes on the item that it completes.
+    /// Decodes the content of a page. If the page completes an item, passes the item to `put`.
     ///
     /// # Errors
-    /// As [`PagesReader::items`].
+    /// As for [`PagesReader::items`].
     pub fn page(
         &mut self,
         content: &[u8],
@@ -437,7 +442,7 @@ impl PagesReader {
         std::mem::take(&mut self.unreadable)
     }
 
-    /// Whether no value is waiting for pages.
+    /// Returns whether all paged values are complete.
     pub fn is_whole(&self) -> bool {
         self.open.is_empty()
     }
@@ -445,7 +450,7 @@ impl PagesReader {
 
 const _: () = assert!(KEY_BYTES_MAX < 1 << 24, "a key's length takes three bytes");
 
-/// Ends a stream of so many items.
+/// Appends the end block for a stream of `items` items.
 pub fn put_end(out: &mut Vec<u8>, items: u64) {
     put_value(out, BlockKind::End, &items);
 }
@@ -454,7 +459,7 @@ fn stored_table(number: u8) -> Result<TableIndex, String> {
     TableIndex::stored().nth(number.into()).ok_or_else(|| format!("no table {number}"))
 }
 
-/// Reads what a block of state holds.
+/// Deserialises the content of a block that [`put_value`] wrote.
 pub fn read_value<'a, T: Deserialize<'a>>(content: &'a [u8]) -> Result<T, String> {
     rmp_serde::from_slice(content).map_err(|error| error.to_string())
 }
@@ -491,7 +496,7 @@ mod tests {
         held
     }
 
-    /// The items of blocks, and the longest block.
+    /// Decodes `blocks`, and returns the items and the size of the largest block.
     fn read(blocks: &[u8], version: u8) -> Result<(Held, usize), String> {
         let mut prefix = *b"QRIM\0";
         prefix[IMAGE_PREFIX_BYTES - 1] = version;
@@ -526,8 +531,9 @@ mod tests {
     }
 
     #[test]
-    fn long_values_leave_in_pages_whatever_becomes_of_them() {
-        // Each key is changed after each step in turn, so some are changed between two of their pages.
+    fn paged_values_are_consistent_under_concurrent_writes() {
+        // Try every combination of key and step, so that some keys change between two of their
+        // pages.
         for changed_at in 0..24 {
             for changed in 0..LENGTHS.len() {
                 let mut tables = tables();
@@ -562,7 +568,7 @@ mod tests {
         }
     }
 
-    /// Blocks of an item whose value has two pages, and of one whose value has one byte.
+    /// Returns the snapshot blocks and item count for a two-page value and a one-byte value.
     fn blocks() -> (Vec<Vec<u8>>, u64) {
         let mut tables = Tables::new(KeyHasher::new(5));
         put(&mut tables, "long", &value(1, PAGE_BYTES + 1));
@@ -582,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_that_are_missing_or_do_not_belong_are_refused() {
+    fn missing_or_misplaced_pages_are_rejected() {
         let (blocks, items) = blocks();
         assert_eq!(blocks.len(), 4, "short items, the long one, its pages");
         let mut end = Vec::new();
@@ -626,7 +632,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_refused_in_words() {
+    fn unknown_formats_give_descriptive_errors() {
         let block = |flags: u8| {
             let mut out = Vec::new();
             let start = begin_block(&mut out, BlockKind::Items);
@@ -640,7 +646,7 @@ mod tests {
         assert!(read(&block(METADATA), 2).unwrap_err().contains("metadata"));
         assert!(read(&block(31 << ENCODING_SHIFT), 2).unwrap_err().contains("encoding"));
         assert!(read(&block(0), 3).unwrap_err().contains("image version 3, not 2"));
-        // Version 1 had the encoding where flags are now.
+        // Version 1 stored the encoding in the bits that now hold flags.
         for encoding in Encoding::ALL.into_iter().filter(|encoding| encoding.is_string()) {
             let (held, _) = read(&block(encoding.number() << ENCODING_SHIFT_1), 1).unwrap();
             assert_eq!(held[&b"k"[..]], (encoding, b"v".to_vec()));

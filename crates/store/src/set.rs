@@ -1,4 +1,4 @@
-//! Sets: members, each there once; integers, small or large.
+//! The set type: a common interface to the intset, packed and large encodings.
 
 use crate::collection::{Draft, Form, SET_ENTRIES, SET_VALUE};
 use crate::fields::{MemberSet, pick_from};
@@ -11,22 +11,22 @@ use crate::value::{Encoding, Value, WrongType};
 /// A borrowed set.
 #[derive(Clone, Copy)]
 pub enum SetRef<'a> {
-    /// Integers only.
+    /// The intset encoding, for small sets that contain only integers.
     Integers(IntSet<'a>),
-    /// Small.
+    /// The packed encoding.
     Packed(Packed<'a>),
-    /// Large.
+    /// The large encoding.
     Large(&'a MemberSet),
 }
 
 impl<'a> SetRef<'a> {
-    /// A set without members, as which an absent key counts.
+    /// An empty set, which represents a missing key.
     pub const EMPTY: SetRef<'static> = SetRef::Packed(Packed::EMPTY);
 
-    /// The value as a set.
+    /// Interprets `value` as a set.
     ///
     /// # Errors
-    /// When it is none.
+    /// If the value has another type.
     #[inline]
     pub fn of(value: Value<'a>) -> Result<SetRef<'a>, WrongType> {
         match value {
@@ -37,7 +37,7 @@ impl<'a> SetRef<'a> {
         }
     }
 
-    /// How many members there are.
+    /// Returns the number of members.
     pub fn len(self) -> usize {
         match self {
             SetRef::Integers(integers) => integers.len(),
@@ -46,12 +46,12 @@ impl<'a> SetRef<'a> {
         }
     }
 
-    /// Whether there are none.
+    /// Returns whether the set is empty.
     pub fn is_empty(self) -> bool {
         self.len() == 0
     }
 
-    /// Whether it is a member.
+    /// Returns whether the set contains `member`.
     pub fn contains(self, member: &[u8]) -> bool {
         match self {
             SetRef::Integers(integers) => {
@@ -62,8 +62,8 @@ impl<'a> SetRef<'a> {
         }
     }
 
-    /// Visits some members from a cursor on (0 = start), and tells the next one, 0 at the end. A small
-    /// set is visited at once.
+    /// Visits about `budget` members starting at `cursor`, and returns the next cursor. A scan
+    /// starts and ends with cursor 0. A small set is visited completely in one call.
     pub fn scan(self, cursor: u64, budget: usize, visit: &mut dyn FnMut(&[u8])) -> u64 {
         match self {
             SetRef::Large(members) => members.scan(cursor, budget, visit),
@@ -74,19 +74,19 @@ impl<'a> SetRef<'a> {
         }
     }
 
-    /// A member by chance, each as likely as the others. It depends on the dice (64 bits) and on what is
-    /// in the set, in whatever form and order: every replica picks the same.
-    pub fn pick(self, hasher: KeyHasher, dice: u64) -> Option<Text<'a>> {
+    /// Returns a uniformly random member, chosen by the random value `random`. The result does not
+    /// depend on the encoding or insertion order, so every replica picks the same member.
+    pub fn pick(self, hasher: KeyHasher, random: u64) -> Option<Text<'a>> {
         let len = self.len();
         match self {
             SetRef::Integers(integers) => {
                 let members = integers.iter().map(|integer| Element::from_integer(integer).text());
-                pick_from(hasher, len, members, dice)
+                pick_from(hasher, len, members, random)
             }
             SetRef::Packed(packed) => {
-                pick_from(hasher, len, packed.iter().map(Element::text), dice)
+                pick_from(hasher, len, packed.iter().map(Element::text), random)
             }
-            SetRef::Large(members) => members.pick(dice).map(Text::Bytes),
+            SetRef::Large(members) => members.pick(random).map(Text::Bytes),
         }
     }
 
@@ -102,23 +102,23 @@ impl<'a> SetRef<'a> {
     }
 }
 
-/// A set that is edited.
+/// A mutable view of a set.
 pub struct SetMut<'e>(Draft<'e>);
 
 impl<'e> SetMut<'e> {
-    /// Begins to edit. The draft is of this type.
+    /// Starts editing `draft`, which must contain a set.
     pub(super) fn new(draft: Draft<'e>) -> SetMut<'e> {
         SetMut(draft)
     }
 
-    /// What has become of it.
+    /// Finishes editing and returns the draft.
     pub(super) fn end(self) -> Draft<'e> {
         self.0
     }
 }
 
 impl SetMut<'_> {
-    /// The set, to be read.
+    /// Returns a read-only view of the set.
     pub fn as_ref(&self) -> SetRef<'_> {
         match &self.0.form {
             Form::Packed(Encoding::IntSet, bytes) => SetRef::Integers(IntSet::new(bytes)),
@@ -151,7 +151,8 @@ impl SetMut<'_> {
                     }
                     return new;
                 }
-                // Integers among others are small only while there are few.
+                // A non-integer member converts the intset to a packed set, if the result is within
+                // the packed limits.
                 None if IntSet::new(bytes).len() < SET_ENTRIES && member.len() <= SET_VALUE => {
                     let mut members = Vec::new();
                     let mut packed = PackedMut::new(&mut members);
@@ -178,7 +179,7 @@ impl SetMut<'_> {
         self.grow().is_some_and(|members| members.insert(member))
     }
 
-    /// Removes a member. Returns whether it was there.
+    /// Removes a member. Returns whether it was present.
     pub fn remove(&mut self, member: &[u8]) -> bool {
         let element = Element::new(member);
         let removed = match &mut self.0.form {
@@ -197,7 +198,7 @@ impl SetMut<'_> {
         removed
     }
 
-    /// The large form, which a small set takes now.
+    /// Returns the large encoding, converting a small set first.
     fn grow(&mut self) -> Option<&mut MemberSet> {
         if matches!(self.0.form, Form::Packed(..)) {
             let mut members = MemberSet::new(self.0.hasher);

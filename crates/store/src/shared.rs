@@ -1,13 +1,12 @@
-//! Slices that clones share until one of them is changed.
+//! Reference-counted, copy-on-write slices.
 //!
-//! It is what an `Arc<[T]>` with `Arc::make_mut` is, save that there are no weak pointers. So it
-//! takes one plain load to see that a slice has a single owner, where `Arc` needs a locked
-//! instruction, which waits for every cache miss under way: an insertion into a sorted set asks a
-//! dozen times.
+//! A [`SharedSlice`] behaves like an `Arc<[T]>` with `Arc::make_mut`, but has no weak pointers.
+//! Checking for a sole owner therefore takes a plain load. `Arc` needs a locked instruction, which
+//! waits for all outstanding cache misses, and one sorted set insertion makes a dozen such checks.
 //!
-//! All unsafe code about shared memory is in this file. A [`SharedSlice`] that is not empty points
-//! to a block with the number of its owners and then `len` elements, all of them initialised. The
-//! elements are changed only through a `&mut` of the sole owner.
+//! All unsafe code for shared memory is in this file. A non-empty slice points to a block that
+//! holds the reference count followed by `len` initialised elements. The elements are modified only
+//! through a `&mut` to the sole owner.
 
 use crate::table::prefetch;
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
@@ -18,21 +17,21 @@ use std::ptr::{self, NonNull};
 use std::slice;
 use std::sync::atomic::{AtomicUsize, Ordering, fence};
 
-/// Bytes of a block before its elements.
+/// The size in bytes of the reference count that precedes the elements.
 pub(crate) const OWNERS_BYTES: usize = size_of::<AtomicUsize>();
 
-/// A slice with any number of owners.
+/// A reference-counted, copy-on-write slice.
 pub(crate) struct SharedSlice<T> {
-    /// Dangling when there are no elements.
+    /// The reference count at the start of the block. The pointer dangles if the slice is empty.
     owners: NonNull<AtomicUsize>,
     len: u32,
     elements: PhantomData<T>,
 }
 
-// SAFETY: as for `Arc`: owners in several threads read the same elements, and the last one, wherever
-// it is, drops them.
+// SAFETY: as for `Arc`. Owners on several threads read the same elements, and the last owner drops
+// them on any thread.
 unsafe impl<T: Send + Sync> Send for SharedSlice<T> {}
-// SAFETY: as above; a shared reference can be cloned to make another owner.
+// SAFETY: as above, because a shared reference can be cloned into another owner.
 unsafe impl<T: Send + Sync> Sync for SharedSlice<T> {}
 
 impl<T> Default for SharedSlice<T> {
@@ -53,7 +52,7 @@ impl<T> SharedSlice<T> {
         layout
     }
 
-    /// A slice of so many elements, made one after another.
+    /// Creates a slice of `len` elements by calling `element` for each index in order.
     pub(crate) fn build(len: usize, mut element: impl FnMut(usize) -> T) -> SharedSlice<T> {
         if len == 0 {
             return SharedSlice::default();
@@ -61,11 +60,11 @@ impl<T> SharedSlice<T> {
         let short = u32::try_from(len);
         let Ok(short) = short else { unreachable!("a slice of {len} elements is too long") };
         let layout = Self::layout(len);
-        // SAFETY: the layout has at least the bytes of the owners.
+        // SAFETY: the layout's size is non-zero, because it includes the reference count.
         let block = unsafe { alloc(layout) }.cast::<AtomicUsize>();
         let Some(owners) = NonNull::new(block) else { handle_alloc_error(layout) };
-        // SAFETY: the block is new, aligned for the owners and for elements, and has room for `len`
-        // of these. Should `element` panic, the block is leaked.
+        // SAFETY: the new block is aligned for the count and the elements, and has space for `len`
+        // elements. If `element` panics, the block is leaked.
         unsafe {
             owners.write(AtomicUsize::new(1));
             let first = owners.add(1).cast::<T>();
@@ -76,19 +75,19 @@ impl<T> SharedSlice<T> {
         SharedSlice { owners, len: short, elements: PhantomData }
     }
 
-    /// What the allocator gave for it.
+    /// Returns the size of the heap allocation in bytes.
     #[inline]
     pub(crate) fn heap(&self) -> usize {
         if self.len == 0 { 0 } else { OWNERS_BYTES + self.len as usize * size_of::<T>() }
     }
 
-    /// Prefetches what tells the owners, before a change.
+    /// Prefetches the reference count in preparation for a write.
     #[inline]
     pub(crate) fn prefetch_owners(&self) {
         prefetch(self.owners.as_ptr().cast());
     }
 
-    /// Where the elements begin, for a prefetch.
+    /// Returns the address of the first element, for example for prefetching.
     #[inline]
     pub(crate) fn address(&self) -> *const T {
         self.owners.as_ptr().wrapping_add(1).cast()
@@ -99,52 +98,53 @@ impl<T> SharedSlice<T> {
         if self.len == 0 {
             return None;
         }
-        // SAFETY: a slice with elements has a block, which begins with the number of its owners.
+        // SAFETY: a non-empty slice points to a live block that starts with the reference count.
         Some(unsafe { self.owners.as_ref() })
     }
 
-    /// Whether there is no other owner. Only this one could make one.
+    /// Returns whether this is the only owner. If so, another owner can only be created by cloning
+    /// this one.
     #[inline]
     pub(crate) fn is_sole(&self) -> bool {
-        // What the others did before they let go has happened before what this one does next.
+        // `Acquire` orders all accesses by former owners before this owner's next access.
         self.owners().is_none_or(|owners| owners.load(Ordering::Acquire) == 1)
     }
 }
 
 impl<T: Clone> SharedSlice<T> {
-    /// A slice of so many equal elements.
+    /// Creates a slice of `len` clones of `element`.
     pub(crate) fn filled(len: usize, element: T) -> SharedSlice<T> {
         SharedSlice::build(len, |_| element.clone())
     }
 
-    /// A slice of the elements of two.
+    /// Creates a slice by concatenating `first` and `second`.
     pub(crate) fn joined(first: &[T], second: &[T]) -> SharedSlice<T> {
         SharedSlice::build(first.len() + second.len(), |at| {
             first.get(at).unwrap_or_else(|| &second[at - first.len()]).clone()
         })
     }
 
-    /// The elements, to be changed. Those of a slice with other owners are copied first.
+    /// Returns the elements mutably, copying them first if the slice is shared.
     #[inline]
     pub(crate) fn make_mut(&mut self) -> &mut [T] {
         if !self.is_sole() {
-            self.part();
+            self.unshare();
         }
-        // SAFETY: there are `len` elements and no other owner, nor can there be one while `self` is
-        // borrowed.
+        // SAFETY: there are `len` elements and no other owner, and no owner can be added while
+        // `self` is exclusively borrowed.
         unsafe { slice::from_raw_parts_mut(self.address().cast_mut(), self.len as usize) }
     }
 
     #[cold]
     #[inline(never)]
-    fn part(&mut self) {
+    fn unshare(&mut self) {
         let shared = &self[..];
         *self = SharedSlice::build(shared.len(), |at| shared[at].clone());
     }
 }
 
 impl<T: Clone + Default> SharedSlice<T> {
-    /// Cuts the slice off, or adds elements of the default.
+    /// Truncates the slice to `len` elements, or extends it with default values.
     pub(crate) fn resize(&mut self, len: usize) {
         let mut fresh = SharedSlice::filled(len, T::default());
         let kept = len.min(self.len as usize);
@@ -163,8 +163,8 @@ impl<T> Deref for SharedSlice<T> {
 
     #[inline]
     fn deref(&self) -> &[T] {
-        // SAFETY: there are `len` elements, which nobody changes while `self` is borrowed. Of an
-        // empty slice the address is not null, and aligned like the owners.
+        // SAFETY: there are `len` elements, and they cannot change while `self` is borrowed. For an
+        // empty slice, the address is non-null and aligned like the reference count.
         unsafe { slice::from_raw_parts(self.address(), self.len as usize) }
     }
 }
@@ -179,7 +179,7 @@ impl<T> Clone for SharedSlice<T> {
     #[inline]
     fn clone(&self) -> SharedSlice<T> {
         if let Some(owners) = self.owners() {
-            // More owners than addresses would need owners that were forgotten, not dropped.
+            // The count can only overflow if owners are leaked instead of dropped.
             let before = owners.fetch_add(1, Ordering::Relaxed);
             assert!(before < isize::MAX as usize, "a slice has too many owners");
         }
@@ -194,11 +194,11 @@ impl<T> Drop for SharedSlice<T> {
         if owners.load(Ordering::Acquire) != 1 && owners.fetch_sub(1, Ordering::Release) != 1 {
             return;
         }
-        // The other owners' last looks at the elements have happened before they are dropped.
+        // Order the other owners' last reads before the elements are dropped.
         fence(Ordering::Acquire);
         let elements = ptr::slice_from_raw_parts_mut(self.address().cast_mut(), self.len as usize);
-        // SAFETY: this was the last owner, so nothing else points to the block; it was allocated
-        // with this layout, and its elements are dropped once.
+        // SAFETY: this was the last owner, so nothing else points to the block. The block was
+        // allocated with this layout, and its elements are dropped exactly once.
         unsafe {
             elements.drop_in_place();
             dealloc(self.owners.as_ptr().cast(), Self::layout(self.len as usize));
@@ -218,7 +218,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn a_change_is_seen_by_its_maker_only() {
+    fn write_does_not_affect_clones() {
         let mut slice = SharedSlice::filled(3, vec![7]);
         let before = slice.clone();
         assert!(!slice.is_sole());
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn owners_in_many_threads_let_go() {
+    fn concurrent_owners_release_all_elements() {
         let element = Arc::new(());
         let mut slice = SharedSlice::filled(50, element.clone());
         std::thread::scope(|scope| {

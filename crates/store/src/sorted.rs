@@ -1,4 +1,4 @@
-//! A sorted set in its large form: members with scores, in order, found by member, score or rank.
+//! The large encoding of a sorted set, with lookup by member, score or rank.
 //!
 //! ```text
 //!   member -- hash --> index:  segments of cells  | tag, 12 bits | leaf, 20 bits |
@@ -9,35 +9,47 @@
 //!                     | leaf  | leaf      | leaf     |                 |
 //!                        |        |           |                        v
 //!                        v        v           v
-//!      leaf <--> leaf <--> leaf: | scores, 8 each | prints, 1 | lengths, 1 | members .. | room |
+//!      leaf <--> leaf <--> leaf: | scores, 8 each | fingerprints, 1 | lengths, 1 | members .. | free |
 //! ```
 //!
-//! The order is that of (score, member bytes). Entries lie in the leaves of a counted B+tree
-//! ([`tree`]), so a rank is a sum of counts on one way down, and an entry is found by its rank on
-//! another. A hash index ([`index`]) leads from a member to its leaf, where it is found by a byte of
-//! its hash ([`leaf`]).
+//! Entries are ordered by (score, member bytes) and stored in the leaves of a counted B+tree
+//! ([`tree`]). Computing an entry's rank, or finding the entry at a rank, takes one descent. A hash
+//! index ([`index`]) maps each member to its leaf, where a one-byte fingerprint of the hash locates
+//! the entry ([`leaf`]).
 //!
-//! - **Little memory**: all of an entry is in its leaf: score, print, length, member. That is 10
-//!   bytes besides the member. An index cell is 4, of which two thirds to six sevenths are in use. A
-//!   leaf of up to 4 KiB is as large as its content, rounded to the allocator's size classes, and
-//!   what rounding leaves unused is shared with its neighbours. With scores by chance a member of 16
-//!   bytes takes 17.8 bytes more, one of 32 bytes 19.2, one of 64 bytes 21.9; after much coming and
-//!   going one of 16 bytes takes 18.9 ([`SortedSet::bytes`]).
-//! - **No arena**: members in an arena would need a reference each from the leaf, whose unused cells
-//!   cost too, an arena to be compacted, and one more cache miss for each comparison. Here removing
-//!   an entry closes the gap in its leaf at once.
-//! - **No pause**: a leaf splits at 4 KiB, an index segment at 256 cells, and nothing whose length is
-//!   that of the set is ever copied, save the index's directory, four bytes a hundred members.
-//!   [`SortedSet::remove_ranks`] works in steps, and so does freeing a whole set.
-//! - **Moves**: the index knows leaves, not places in them. A score that changes within a leaf
-//!   concerns neither tree nor index. When a leaf is split, half its members are noted anew, which is
-//!   one for each insertion on average; the cache misses for these overlap.
-//! - **Order**: a leaf that is filled in order is not split in the middle but where the next entry
-//!   would be, so a set filled in order, of scores or of members with one score, has full leaves.
+//! # Memory
+//!
+//! A leaf stores the whole entry: score, fingerprint, length and member. That is 10 bytes plus the
+//! member. An index cell takes 4 bytes, at a load factor between 2/3 and 6/7. A leaf's allocation
+//! is its content, up to 4 KiB, rounded up to an allocator size class. Neighbouring leaves move
+//! entries into the resulting slack.
+//!
+//! With random scores, the overhead per member is 17.8 bytes for 16-byte members, 19.2 for 32-byte
+//! members and 21.9 for 64-byte members. After heavy churn it is 18.9 bytes for 16-byte members
+//! ([`SortedSet::bytes`]).
+//!
+//! # Design
+//!
+//! - **No arena**: storing members in an arena would require a reference per entry (also in unused
+//!   leaf slots), arena compaction, and an extra cache miss per comparison. Instead, removing an
+//!   entry closes the gap in its leaf immediately.
+//!
+//! - **No long pauses**: a leaf splits at 4 KiB and an index segment at 256 cells. The only copy
+//!   proportional to the set's size is of the index directory, which takes four bytes per hundred
+//!   members. [`SortedSet::remove_ranks`] and freeing a whole set are both incremental.
+//!
+//! - **Cheap moves**: the index stores a member's leaf, not its position in the leaf. A score
+//!   change within a leaf updates neither the inner nodes nor the index. A leaf split reindexes
+//!   half its members, which averages one index update per insertion, and the cache misses of those
+//!   updates overlap.
+//!
+//! - **Sequential inserts**: a leaf that is filled in order splits at the insertion point instead
+//!   of in the middle. Inserting in score order, or in member order with equal scores, therefore
+//!   produces full leaves.
 //!
 //! # Limits
 //!
-//! The index has room for 2^28 leaves, which are more than 500 GB.
+//! The index supports 2^28 leaves, which is more than 500 GB.
 
 mod index;
 mod leaf;
@@ -46,37 +58,37 @@ mod slab;
 mod tree;
 
 use crate::tables::KeyHasher;
-use index::{Index, print};
+use index::{Index, fingerprint};
 pub(crate) use leaf::ScoredMember;
-use leaf::{Cut, Tie};
+use leaf::{OrderBoundary, Tie};
 use std::iter::FusedIterator;
 use std::ops::{Bound, Range};
-use tree::{Spot, Tree};
+use tree::{LeafPosition, Tree};
 
-/// Where leaves, nodes and segments of the index split.
+/// The size limits at which leaves, inner nodes and index segments split.
 #[derive(Clone, Copy, Debug)]
 struct TreeShape {
-    /// Bytes of a leaf in use.
+    /// The maximum number of bytes in use per leaf.
     leaf_bytes: usize,
-    /// Children of an inner node.
+    /// The maximum number of children per inner node.
     fanout: usize,
-    /// Cells of a segment.
+    /// The cell count at which an index segment splits instead of growing.
     cells_split: usize,
 }
 
-/// What was measured best. Larger leaves take less memory and more time. With the number of its owners a
-/// full leaf takes 4 KiB.
+/// The limits that performed best in benchmarks. Larger leaves use less memory but are slower. A
+/// full leaf and its reference count take exactly 4 KiB.
 const SHAPE: TreeShape = TreeShape { leaf_bytes: 4088, fanout: 64, cells_split: 256 };
 
-/// How many allocations [`SortedSet::shrink`] frees, or a few more.
-const FREED: usize = 256;
+/// The number of allocations that one [`SortedSet::shrink`] call frees. It may free slightly more.
+const FREE_BATCH: usize = 256;
 
-/// A sorted set.
+/// A large sorted set.
 ///
-/// Scores are not NaN. Minus zero is stored as zero, as in a small set.
+/// Scores are never NaN. Negative zero is stored as zero, as in a packed sorted set.
 ///
-/// A clone costs less than a microsecond, whatever the length: it shares everything. What either of
-/// the two changes afterwards is copied first, a leaf or a node at a time.
+/// A clone shares all data and takes less than a microsecond, regardless of size. Later writes to
+/// either copy duplicate only the affected leaves and nodes.
 #[derive(Clone)]
 pub struct SortedSet {
     tree: Tree,
@@ -84,8 +96,8 @@ pub struct SortedSet {
 }
 
 impl SortedSet {
-    /// A set without members. The hasher's seed is to be kept from clients, who could make members
-    /// that collide.
+    /// Creates an empty set. The hasher's seed must be kept secret, or clients could craft
+    /// colliding members.
     pub fn new(hasher: KeyHasher) -> SortedSet {
         SortedSet::with_shape(hasher, SHAPE)
     }
@@ -94,35 +106,35 @@ impl SortedSet {
         SortedSet { tree: Tree::new(shape), index: Index::new(hasher, shape.cells_split) }
     }
 
-    /// How many members there are.
+    /// Returns the number of members.
     #[inline]
     pub fn len(&self) -> usize {
         self.tree.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the set is empty.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The memory held.
+    /// Returns the memory usage in bytes.
     #[inline]
     pub fn bytes(&self) -> usize {
         size_of::<SortedSet>() + self.tree.bytes() + self.index.bytes()
     }
 
-    /// Where the member is.
+    /// Returns the position of `member`.
     #[inline]
-    fn find(&self, hash: u64, member: &[u8]) -> Option<Spot> {
+    fn find(&self, hash: u64, member: &[u8]) -> Option<LeafPosition> {
         self.index.find(hash, |leaf| {
-            let at = self.tree.leaves[leaf].find(member, print(hash))?;
-            Some(Spot { leaf, at })
+            let at = self.tree.leaves[leaf].find(member, fingerprint(hash))?;
+            Some(LeafPosition { leaf, at })
         })
     }
 
-    /// Gives a member a score, and returns the one that it had. One that had an equal score keeps it
-    /// with its sign.
+    /// Sets a member's score and returns the previous score. If the two scores compare equal, the
+    /// stored score is left unchanged.
     pub fn insert(&mut self, member: &[u8], score: f64) -> Option<f64> {
         debug_assert!(!score.is_nan(), "NaN has no place in an order");
         let score = score + 0.0;
@@ -142,7 +154,7 @@ impl SortedSet {
         old
     }
 
-    /// Takes a member out, and returns the score that it had.
+    /// Removes a member and returns its score.
     pub fn remove(&mut self, member: &[u8]) -> Option<f64> {
         let hash = self.index.hash(member);
         self.index.prefetch_change(hash);
@@ -152,35 +164,34 @@ impl SortedSet {
         Some(score)
     }
 
-    /// The score of a member.
+    /// Returns the score of `member`.
     #[inline]
     pub fn score(&self, member: &[u8]) -> Option<f64> {
         let spot = self.find(self.index.hash(member), member)?;
         Some(self.tree.leaves[spot.leaf].score(spot.at))
     }
 
-    /// How many entries are before a member's, and its score.
+    /// Returns the zero-based rank and the score of `member`.
     pub fn rank(&self, member: &[u8]) -> Option<(usize, f64)> {
         let spot = self.find(self.index.hash(member), member)?;
         let score = self.tree.leaves[spot.leaf].score(spot.at);
         Some((self.tree.rank_at(spot, &ScoredMember { member, score }), score))
     }
 
-    /// How many entries are behind a member's, and its score.
+    /// Returns the zero-based rank of `member` in descending order, and its score.
     #[cfg(test)]
     pub(crate) fn reverse_rank(&self, member: &[u8]) -> Option<(usize, f64)> {
         self.rank(member).map(|(rank, score)| (self.len() - 1 - rank, score))
     }
 
-    /// The entry before which there are `rank`. With a rank by chance it is one by chance, each as
-    /// likely as the others.
+    /// Returns the entry at `rank`. A uniformly random rank yields a uniformly random entry.
     pub fn select(&self, rank: usize) -> Option<ScoredMember<'_>> {
         self.tree.select(rank).map(|spot| self.tree.entry(spot))
     }
 
-    /// The ranks of the entries with such scores. Their number is the range's length.
+    /// Returns the rank range of the entries with scores between `min` and `max`.
     pub fn ranks_by_score(&self, min: Bound<f64>, max: Bound<f64>) -> Range<usize> {
-        let rank = |score, tie| self.tree.rank(&Cut { score, tie });
+        let rank = |score, tie| self.tree.rank(&OrderBoundary { score, tie });
         let start = match min {
             Bound::Unbounded => 0,
             Bound::Included(score) => rank(score, Tie::None),
@@ -194,11 +205,14 @@ impl SortedSet {
         start..end.max(start)
     }
 
-    /// The ranks of the entries with such members, if all scores are the same. Else it is a range of
-    /// some entries, as in Redis, here of those with the least score.
+    /// Returns the rank range of the members that are lexicographically between `min` and `max`,
+    /// assuming that all scores are equal.
+    ///
+    /// If scores differ, the result is unspecified, as in Redis. This implementation applies the
+    /// bounds to the entries with the lowest score.
     pub fn ranks_by_member(&self, min: Bound<&[u8]>, max: Bound<&[u8]>) -> Range<usize> {
         let Some(ScoredMember { score, .. }) = self.select(0) else { return 0..0 };
-        let rank = |tie| self.tree.rank(&Cut { score, tie });
+        let rank = |tie| self.tree.rank(&OrderBoundary { score, tie });
         let start = match min {
             Bound::Unbounded => 0,
             Bound::Included(member) => rank(Tie::Below(member)),
@@ -212,27 +226,29 @@ impl SortedSet {
         start..end.max(start)
     }
 
-    /// The entries of a range of ranks, from both ends. Ranks past the end are left out.
+    /// Returns a double-ended iterator over the entries at `ranks`, clamped to the length of the
+    /// set.
     ///
-    /// An offset or a limit is arithmetic on the range: no entry outside it is looked at.
+    /// No entry outside the range is read, so callers can apply an offset or limit by adjusting the
+    /// range.
     pub fn range(&self, ranks: Range<usize>) -> Entries<'_> {
         let end = ranks.end.min(self.len());
         let ranks = ranks.start.min(end)..end;
         Entries { tree: &self.tree, ranks, front: None, back: None }
     }
 
-    /// All entries in order.
+    /// Returns all entries in order.
     pub fn iter(&self) -> Entries<'_> {
         self.range(0..self.len())
     }
 
-    /// Takes the first entry out.
+    /// Removes and returns the first entry.
     #[cfg(test)]
     pub(crate) fn pop_min(&mut self) -> Option<(Vec<u8>, f64)> {
         self.pop(0)
     }
 
-    /// Takes the last entry out.
+    /// Removes and returns the last entry.
     #[cfg(test)]
     pub(crate) fn pop_max(&mut self) -> Option<(Vec<u8>, f64)> {
         self.pop(self.len().checked_sub(1)?)
@@ -247,11 +263,11 @@ impl SortedSet {
         popped
     }
 
-    /// Takes entries of a range of ranks out, from its start on and at most `most`; visits each
-    /// before and returns their number.
+    /// Removes at most `most` entries from the start of `ranks`, calling `visit` on each before it
+    /// is removed. Returns the number removed.
     ///
-    /// A long range is removed in steps: after each, what is left of it has the same start and as
-    /// many fewer ranks. A step of 500 takes some tenths of a millisecond.
+    /// To remove a long range incrementally, call this repeatedly with the same start, reducing the
+    /// end by the number removed. Removing 500 entries takes a few hundred microseconds.
     pub fn remove_ranks(
         &mut self,
         ranks: Range<usize>,
@@ -270,16 +286,16 @@ impl SortedSet {
         removed
     }
 
-    /// Visits entries in no order to speak of from `cursor` on (0 = start), until at least `budget`
-    /// were visited; returns the next cursor, 0 at the end.
+    /// Visits at least `budget` entries in unspecified order, starting at `cursor`, and returns the
+    /// next cursor. A scan starts and ends with cursor 0. Cursors are less than 2^48.
     ///
-    /// A cursor survives every change: a member that is there throughout is visited at least once,
-    /// whatever its scores are meanwhile. Any number will do as a cursor; one that was never returned
-    /// starts somewhere. Cursors are less than two to the power of 48.
+    /// A cursor stays valid across all changes: a member that is present throughout the scan is
+    /// visited at least once, even if its score changes. Any number is accepted as a cursor, but
+    /// one that was never returned starts at an arbitrary position.
     ///
-    /// It goes by hash, since a member whose score changes would move past a cursor in the order of
-    /// scores. The order is that of (top bits of the hash, low bits), in which a cursor only ever goes
-    /// on, so a scan comes to its end however the set grows and shrinks meanwhile.
+    /// The scan uses hash order, because in score order an update could move a member past the
+    /// cursor. The cursor only advances in the order (hash prefix, low hash bits), so the scan
+    /// terminates even while the set grows and shrinks.
     pub fn scan<'a>(
         &'a self,
         cursor: u64,
@@ -289,11 +305,11 @@ impl SortedSet {
         self.index.scan(&self.tree, cursor, budget, &mut visit)
     }
 
-    /// Appends entries from the one at rank `at` on to `out`, about `budget` bytes of them and at
-    /// least one; returns the rank of the next, or `None` at the end.
+    /// Serialises a piece of the set: appends about `budget` bytes of entries, and at least one
+    /// entry, to `out`, starting at rank `at`. Returns the next rank, or `None` at the end.
     ///
-    /// A piece is entries in order: the score's eight bytes, the member's length (seven bits a byte,
-    /// the lowest first, all but the last with the highest bit set) and the member.
+    /// A piece contains entries in order. Each consists of the eight-byte score, the member's
+    /// length as an unsigned LEB128 varint, and the member.
     pub fn piece(&self, at: u64, budget: usize, out: &mut Vec<u8>) -> Option<u64> {
         let start = usize::try_from(at).unwrap_or(usize::MAX).min(self.len());
         let (before, mut next) = (out.len(), start);
@@ -307,8 +323,9 @@ impl SortedSet {
         (next < self.len()).then_some(next as u64)
     }
 
-    /// Adds the entries of a piece. Refuses bytes that no [`SortedSet::piece`] would have made, and
-    /// members that are there already; then some of the entries may have been added.
+    /// Inserts the entries of a serialised piece. Rejects duplicate members and bytes that
+    /// [`SortedSet::piece`] could not have produced. On error, some entries may already have been
+    /// inserted.
     pub fn take(&mut self, mut piece: &[u8]) -> Result<(), &'static str> {
         let mut last: Option<ScoredMember<'_>> = None;
         while !piece.is_empty() {
@@ -324,23 +341,23 @@ impl SortedSet {
         Ok(())
     }
 
-    /// Frees a part of the set, which takes some tens of microseconds; returns `false` once nothing
-    /// is left. The set is good for nothing else from then on.
+    /// Performs one step of lazy freeing, which takes tens of microseconds. Returns whether more
+    /// remains. After the first call, the set must not be used for anything else.
     ///
-    /// Dropping a set frees it at once, which takes some milliseconds for each million members.
+    /// Dropping a set frees it all at once, which takes a few milliseconds per million members.
     pub fn shrink(&mut self) -> bool {
         let mut freed = 0;
-        while freed < FREED {
-            freed += match self.tree.give_up() {
+        while freed < FREE_BATCH {
+            freed += match self.tree.free_step() {
                 Some(freed) => freed,
-                None if self.index.give_up() => 1,
+                None if self.index.free_step() => 1,
                 None => return false,
             };
         }
         true
     }
 
-    /// Asserts what must hold.
+    /// Asserts the invariants of the tree and the index.
     #[cfg(test)]
     fn check(&self) {
         self.tree.check(&self.index);
@@ -348,31 +365,31 @@ impl SortedSet {
     }
 }
 
-/// The entries of a range of ranks.
+/// A double-ended iterator over the entries in a rank range.
 pub struct Entries<'a> {
     tree: &'a Tree,
-    /// What is left.
+    /// The ranks of the remaining entries.
     ranks: Range<usize>,
-    /// The next from either end, once it was looked for.
-    front: Option<Place>,
-    back: Option<Place>,
+    /// The position of the next entry from the front. Like `back`, it is located on demand.
+    front: Option<EntryCursor>,
+    back: Option<EntryCursor>,
 }
 
-/// Where an entry lies, and where its member begins in the leaf.
+/// The position of an entry, and the byte offset of its member in the leaf.
 #[derive(Clone, Copy)]
-struct Place {
-    spot: Spot,
+struct EntryCursor {
+    spot: LeafPosition,
     offset: usize,
 }
 
 impl<'a> Entries<'a> {
-    fn place(&self, rank: usize) -> Option<Place> {
+    fn place(&self, rank: usize) -> Option<EntryCursor> {
         let spot = self.tree.select(rank)?;
-        Some(Place { spot, offset: self.tree.leaves[spot.leaf].offset(spot.at) })
+        Some(EntryCursor { spot, offset: self.tree.leaves[spot.leaf].offset(spot.at) })
     }
 
-    fn entry(&self, place: Place) -> ScoredMember<'a> {
-        let Spot { leaf, at } = place.spot;
+    fn entry(&self, place: EntryCursor) -> ScoredMember<'a> {
+        let LeafPosition { leaf, at } = place.spot;
         let leaf = &self.tree.leaves[leaf];
         let member = leaf.member_from(at, place.offset);
         ScoredMember { member, score: leaf.score(at) }
@@ -392,14 +409,14 @@ impl<'a> Iterator for Entries<'a> {
         };
         self.ranks.start += 1;
         if !self.ranks.is_empty() {
-            let Place { spot: Spot { leaf: number, at }, offset } = place;
+            let EntryCursor { spot: LeafPosition { leaf: number, at }, offset } = place;
             let leaf = &self.tree.leaves[number];
             self.front = Some(if at + 1 < leaf.len() {
-                let spot = Spot { leaf: number, at: at + 1 };
-                Place { spot, offset: offset + leaf.stride_at(at) }
+                let spot = LeafPosition { leaf: number, at: at + 1 };
+                EntryCursor { spot, offset: offset + leaf.stride_at(at) }
             } else {
-                let spot = Spot { leaf: leaf.next, at: 0 };
-                Place { spot, offset: self.tree.leaves[leaf.next].offset(0) }
+                let spot = LeafPosition { leaf: leaf.next, at: 0 };
+                EntryCursor { spot, offset: self.tree.leaves[leaf.next].offset(0) }
             });
         }
         Some(self.entry(place))
@@ -429,15 +446,18 @@ impl<'a> DoubleEndedIterator for Entries<'a> {
         };
         self.ranks.end -= 1;
         if !self.ranks.is_empty() {
-            let Place { spot: Spot { leaf: number, at }, offset } = place;
+            let EntryCursor { spot: LeafPosition { leaf: number, at }, offset } = place;
             let leaf = &self.tree.leaves[number];
             self.back = Some(if at > 0 {
-                let spot = Spot { leaf: number, at: at - 1 };
-                Place { spot, offset: offset - leaf.stride_at(at - 1) }
+                let spot = LeafPosition { leaf: number, at: at - 1 };
+                EntryCursor { spot, offset: offset - leaf.stride_at(at - 1) }
             } else {
                 let before = &self.tree.leaves[leaf.prev];
                 let at = before.len() - 1;
-                Place { spot: Spot { leaf: leaf.prev, at }, offset: before.offset(at) }
+                EntryCursor {
+                    spot: LeafPosition { leaf: leaf.prev, at },
+                    offset: before.offset(at),
+                }
             });
         }
         Some(self.entry(place))

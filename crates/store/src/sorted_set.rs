@@ -1,4 +1,4 @@
-//! Sorted sets: members by score, small or large.
+//! The sorted set type: a common interface to the packed and large encodings.
 
 use crate::collection::{Draft, Form};
 use crate::large::Large;
@@ -7,27 +7,27 @@ use crate::sorted::{Entries, SortedSet};
 use crate::value::{Encoding, Value, WrongType};
 use std::ops::{Bound, Range};
 
-/// Up to so many members a range by members is found as Redis finds it in small sets, also where scores
-/// differ.
-const WALKED_MAX: usize = 128;
+/// The maximum set size for which a lexicographic range is found by linear scan. This matches
+/// Redis's result for small sets even when scores differ.
+const LINEAR_SCAN_MAX: usize = 128;
 
 /// A borrowed sorted set.
 #[derive(Clone, Copy)]
 pub enum SortedSetRef<'a> {
-    /// Small.
+    /// The packed encoding.
     Packed(Packed<'a>),
-    /// Large.
+    /// The large encoding.
     Large(&'a SortedSet),
 }
 
 impl<'a> SortedSetRef<'a> {
-    /// A sorted set without members, as which an absent key counts.
+    /// An empty sorted set, which represents a missing key.
     pub const EMPTY: SortedSetRef<'static> = SortedSetRef::Packed(Packed::EMPTY);
 
-    /// The value as a sorted set.
+    /// Interprets `value` as a sorted set.
     ///
     /// # Errors
-    /// When it is none.
+    /// If the value has another type.
     #[inline]
     pub fn of(value: Value<'a>) -> Result<SortedSetRef<'a>, WrongType> {
         match value {
@@ -39,7 +39,7 @@ impl<'a> SortedSetRef<'a> {
         }
     }
 
-    /// How many members there are.
+    /// Returns the number of members.
     pub fn len(self) -> usize {
         match self {
             SortedSetRef::Packed(packed) => packed.len() / 2,
@@ -47,12 +47,12 @@ impl<'a> SortedSetRef<'a> {
         }
     }
 
-    /// Whether there are none.
+    /// Returns whether the set is empty.
     pub fn is_empty(self) -> bool {
         self.len() == 0
     }
 
-    /// The score of a member.
+    /// Returns the score of `member`.
     #[inline]
     pub fn score(self, member: &[u8]) -> Option<f64> {
         match self {
@@ -61,7 +61,7 @@ impl<'a> SortedSetRef<'a> {
         }
     }
 
-    /// How many members are before this one, in the order of scores, then of members.
+    /// Returns the zero-based rank of `member`, ordered by score and then by member.
     pub fn rank(self, member: &[u8]) -> Option<usize> {
         match self {
             SortedSetRef::Packed(packed) => {
@@ -71,13 +71,13 @@ impl<'a> SortedSetRef<'a> {
         }
     }
 
-    /// The member before which there are `rank`, and its score.
+    /// Returns the member at `rank` and its score.
     pub fn at(self, rank: usize) -> Option<(Text<'a>, f64)> {
         self.range(rank..rank.saturating_add(1)).next()
     }
 
-    /// The members at a range of ranks with their scores, from both ends. Ranks past the end are left
-    /// out.
+    /// Returns a double-ended iterator over the members and scores at `ranks`, clamped to the
+    /// length of the set.
     pub fn range(self, ranks: Range<usize>) -> ScoredRange<'a> {
         match self {
             SortedSetRef::Packed(packed) => {
@@ -88,12 +88,12 @@ impl<'a> SortedSetRef<'a> {
         }
     }
 
-    /// All members with their scores, in order.
+    /// Returns all members and their scores in order.
     pub fn iter(self) -> ScoredRange<'a> {
         self.range(0..self.len())
     }
 
-    /// The ranks of the members with such scores.
+    /// Returns the rank range of the members with scores between `min` and `max`.
     pub fn ranks_by_score(self, min: Bound<f64>, max: Bound<f64>) -> Range<usize> {
         let packed = match self {
             SortedSetRef::Packed(packed) => packed,
@@ -115,11 +115,13 @@ impl<'a> SortedSetRef<'a> {
         start..end.max(start)
     }
 
-    /// The ranks of the members in a range of members, if all scores are the same.
+    /// Returns the rank range of the members that are lexicographically between `min` and `max`,
+    /// assuming that all scores are equal.
     ///
-    /// Else Redis documents no result. Here it is the one that Redis has in a small set: the first run of
-    /// members in the range, or the last one if it looks `backward`. In longer sets it is some range. It
-    /// depends on what is in the set alone, so that all replicas remove the same.
+    /// Redis leaves the result unspecified if scores differ. For small sets, this function matches
+    /// Redis: it returns the first run of members within the bounds, or the last run if `backward`
+    /// is set. For larger sets it returns an arbitrary range. The result depends only on the set's
+    /// contents, so all replicas remove the same members.
     pub fn ranks_by_member(
         self,
         min: Bound<&[u8]>,
@@ -143,7 +145,7 @@ impl<'a> SortedSetRef<'a> {
         if !reaches(&last.0) || exceeds(&first.0) {
             return 0..0;
         }
-        if len > WALKED_MAX {
+        if len > LINEAR_SCAN_MAX {
             if let (SortedSetRef::Large(set), true) = (self, first.1 == last.1) {
                 return set.ranks_by_member(min, max);
             }
@@ -163,7 +165,7 @@ impl<'a> SortedSetRef<'a> {
         }
     }
 
-    /// How many members are before a place in their order, found by halving.
+    /// Returns the rank of the first member for which `is_before` is false, using binary search.
     fn partition_point(self, is_before: impl Fn(&[u8]) -> bool) -> usize {
         let (mut low, mut high) = (0, self.len());
         while low < high {
@@ -177,8 +179,9 @@ impl<'a> SortedSetRef<'a> {
         low
     }
 
-    /// Visits some members with their scores from a cursor on (0 = start), and tells the next one, 0 at
-    /// the end. A small set is visited at once.
+    /// Visits about `budget` members and their scores starting at `cursor`, and returns the next
+    /// cursor. A scan starts and ends with cursor 0. A packed set is visited completely in one
+    /// call.
     pub fn scan(self, cursor: u64, budget: usize, visit: &mut dyn FnMut(&[u8], f64)) -> u64 {
         match self {
             SortedSetRef::Packed(packed) => {
@@ -192,11 +195,11 @@ impl<'a> SortedSetRef<'a> {
     }
 }
 
-/// Members at a range of ranks, with their scores, from both ends.
+/// A double-ended iterator over the members and scores in a rank range.
 pub enum ScoredRange<'a> {
-    /// Of a small set.
+    /// An iterator over a packed set.
     Packed(Scores<'a>),
-    /// Of a large one.
+    /// An iterator over a large set.
     Large(Entries<'a>),
 }
 
@@ -237,23 +240,23 @@ impl<'a> DoubleEndedIterator for ScoredRange<'a> {
     }
 }
 
-/// A sorted set that is edited.
+/// A mutable view of a sorted set.
 pub struct SortedSetMut<'e>(Draft<'e>);
 
 impl<'e> SortedSetMut<'e> {
-    /// Begins to edit. The draft is of this type.
+    /// Starts editing `draft`, which must contain a sorted set.
     pub(super) fn new(draft: Draft<'e>) -> SortedSetMut<'e> {
         SortedSetMut(draft)
     }
 
-    /// What has become of it.
+    /// Finishes editing and returns the draft.
     pub(super) fn end(self) -> Draft<'e> {
         self.0
     }
 }
 
 impl SortedSetMut<'_> {
-    /// The sorted set, to be read.
+    /// Returns a read-only view of the sorted set.
     pub fn as_ref(&self) -> SortedSetRef<'_> {
         match &self.0.form {
             Form::Packed(_, bytes) => SortedSetRef::Packed(Packed::new(bytes)),
@@ -266,16 +269,16 @@ impl SortedSetMut<'_> {
         }
     }
 
-    /// Has a set become large at once that so many members would make so, the longest of which has so
-    /// many bytes.
-    pub fn make_room(&mut self, members: usize, longest: usize) {
+    /// Converts the set to the large encoding in advance if `members` members, or a member of
+    /// `longest` bytes, would exceed the packed limits.
+    pub fn reserve(&mut self, members: usize, longest: usize) {
         let limits = self.0.thresholds;
         if members > limits.sorted_set_entries || longest > limits.sorted_set_value {
             self.grow();
         }
     }
 
-    /// Gives a member a score, which is a number; returns the one that it had.
+    /// Sets a member's score, which must not be NaN. Returns the previous score.
     pub fn insert(&mut self, member: &[u8], score: f64) -> Option<f64> {
         let old = self.put(member, score);
         self.0.changed |= old != Some(score);
@@ -289,7 +292,7 @@ impl SortedSetMut<'_> {
             let fits = packed.as_ref().len() / 2 < limits.sorted_set_entries
                 && member.len() <= limits.sorted_set_value
                 || packed.as_ref().find_pair(element).is_some();
-            // Minus zero loses its sign in a small set, as in Redis.
+            // A packed set stores negative zero as zero, as in Redis.
             if fits && let Ok(old) = packed.set_score(element, score + 0.0) {
                 return old;
             }
@@ -297,7 +300,7 @@ impl SortedSetMut<'_> {
         self.grow().and_then(|set| set.insert(member, score))
     }
 
-    /// Removes a member. Returns the score that it had.
+    /// Removes a member and returns its score.
     pub fn remove(&mut self, member: &[u8]) -> Option<f64> {
         let removed = match &mut self.0.form {
             Form::Packed(_, bytes) => {
@@ -315,7 +318,8 @@ impl SortedSetMut<'_> {
         removed
     }
 
-    /// Removes the members at a range of ranks, and visits each before. Returns their number.
+    /// Removes the members at `ranks`, calling `visit` on each before it is removed. Returns the
+    /// number removed.
     pub fn remove_ranks(
         &mut self,
         ranks: Range<usize>,
@@ -340,7 +344,7 @@ impl SortedSetMut<'_> {
         })
     }
 
-    /// The large form, which a small sorted set takes now.
+    /// Returns the large encoding, converting a packed set first.
     fn grow(&mut self) -> Option<&mut SortedSet> {
         if let Form::Packed(_, bytes) = &mut self.0.form {
             let mut set = SortedSet::new(self.0.hasher);

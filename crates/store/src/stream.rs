@@ -1,4 +1,4 @@
-//! A stream: entries in the order of their ids, and groups of consumers that share them out.
+//! The stream type: entries ordered by id, and the consumer groups that read them.
 //!
 //! ```text
 //! Stream -- log ----> tree of blocks of about 100 entries           (block)
@@ -8,14 +8,16 @@
 //!                     pending entries by (group, id), and by (consumer, id)
 //! ```
 //!
-//! Everything lies in ordered trees of blocks that clones share ([`tree`]). So a clone takes no time to
-//! speak of, whatever the stream's length, and writes after it copy a block of some kilobytes each.
+//! All data is stored in ordered copy-on-write trees of blocks ([`tree`]). Cloning takes constant
+//! time, and each later write copies one block of a few kilobytes.
 //!
-//! - **Little memory**: a block writes the names of its fields once, and ids as differences. An entry
-//!   takes four or five bytes beside its values, and a stream of one entry some 200 in all.
-//! - **No clock**: whoever changes a stream says what time it is.
-//! - **One content**: what a stream holds follows from the changes that were made, the borders of its
-//!   blocks included, since trimming by whole blocks shows them. [Pieces](Stream::piece) keep them.
+//! - **Memory**: a block stores its field names once and delta-encodes ids. The overhead is four or
+//!   five bytes per entry, and a stream with one entry takes about 200 bytes in total.
+//! - **No clock**: callers pass in the current time.
+//! - **Deterministic layout**: the sequence of operations determines the stream's contents,
+//!   including its block boundaries. This matters because approximate trimming removes whole
+//!   blocks, which makes the boundaries visible to clients. [Serialised pieces](Stream::piece)
+//!   preserve them.
 
 mod block;
 mod edit;
@@ -37,7 +39,7 @@ use group::Groups;
 use quorate_base::ids::Millis;
 use std::fmt;
 
-/// Blocks that [`Stream::shrink`] frees at a time.
+/// The number of blocks that one [`Stream::shrink`] call frees.
 const SHRINK_BLOCKS: usize = 64;
 
 /// The largest value of a stream's counters. Replies and Redis payloads hold them as signed integers.
@@ -49,22 +51,22 @@ pub fn increment(counter: u64) -> u64 {
     counter.min(COUNTER_MAX - 1) + 1
 }
 
-/// The id of an entry: a time in milliseconds, and a number among the entries of that time.
+/// The id of a stream entry: a timestamp in milliseconds and a sequence number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryId {
-    /// Milliseconds since the Unix epoch, or whatever the client took for them.
+    /// Milliseconds since the Unix epoch, or any value that the client chose.
     pub ms: u64,
-    /// The number.
+    /// The sequence number among entries with the same timestamp.
     pub seq: u64,
 }
 
 impl EntryId {
-    /// The least id. No entry has it.
+    /// The smallest id, `0-0`. No entry can have it.
     pub const MIN: EntryId = EntryId { ms: 0, seq: 0 };
-    /// The greatest id.
+    /// The largest id.
     pub const MAX: EntryId = EntryId { ms: u64::MAX, seq: u64::MAX };
 
-    /// The next id, if there is one.
+    /// Returns the next id, or `None` on overflow.
     pub fn next(self) -> Option<EntryId> {
         match self.seq.checked_add(1) {
             Some(seq) => Some(EntryId { seq, ..self }),
@@ -72,7 +74,7 @@ impl EntryId {
         }
     }
 
-    /// The id before, if there is one.
+    /// Returns the previous id, or `None` on underflow.
     pub fn previous(self) -> Option<EntryId> {
         match self.seq.checked_sub(1) {
             Some(seq) => Some(EntryId { seq, ..self }),
@@ -91,26 +93,26 @@ impl fmt::Display for EntryId {
     }
 }
 
-/// An entry.
+/// A borrowed stream entry.
 #[derive(Clone, Debug)]
 pub struct StreamEntry<'a> {
-    /// Its id.
+    /// The entry's id.
     pub id: EntryId,
-    /// Its fields.
+    /// The entry's fields.
     pub fields: EntryFields<'a>,
 }
 
-/// The names and values of an entry's fields, in the order in which they were given.
+/// An iterator over an entry's field names and values, in their original order.
 #[derive(Clone, Debug)]
 pub struct EntryFields<'a> {
-    /// The names, if they are those of the block.
+    /// The block's shared field names, or `None` if the entry stores its own names in `body`.
     names: Option<&'a [u8]>,
     body: &'a [u8],
     left: u64,
 }
 
 impl EntryFields<'_> {
-    /// How many there are.
+    /// Returns the number of remaining fields.
     #[inline]
     pub fn count_left(&self) -> usize {
         self.left as usize
@@ -124,13 +126,13 @@ impl<'a> Iterator for EntryFields<'a> {
     fn next(&mut self) -> Option<(&'a [u8], &'a [u8])> {
         self.left = self.left.checked_sub(1)?;
         let name = take_bytes(self.names.as_mut().unwrap_or(&mut self.body))?;
-        // The last value ends with its entry.
+        // The last value has no length prefix. It extends to the end of the entry.
         let value = if self.left == 0 { self.body } else { take_bytes(&mut self.body)? };
         Some((name, value))
     }
 }
 
-/// A stream.
+/// A Redis stream: a log of entries and its consumer groups.
 #[derive(Clone, Default)]
 pub struct Stream {
     log: EntryLog,
@@ -138,62 +140,63 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// A stream without entries and groups.
+    /// Creates a stream with no entries or groups.
     pub fn new() -> Stream {
         Stream::default()
     }
 
-    /// How many entries there are.
+    /// Returns the number of entries.
     #[inline]
     pub fn len(&self) -> usize {
         self.log.len()
     }
 
-    /// Whether there are none. An empty stream is a value like any other.
+    /// Returns whether the stream has no entries. Unlike other collections, an empty stream is a
+    /// valid value.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The memory held beside the stream itself.
+    /// Returns the heap usage in bytes, excluding the `Stream` struct itself.
     pub fn bytes(&self) -> usize {
         self.log.bytes() + self.groups.as_ref().map_or(0, |g| g.bytes())
     }
 
-    /// The entries.
+    /// Returns the entry log.
     #[inline]
     pub fn log(&self) -> &EntryLog {
         &self.log
     }
 
-    /// The entries, to be changed.
+    /// Returns the entry log for modification.
     #[inline]
     pub fn log_mut(&mut self) -> &mut EntryLog {
         &mut self.log
     }
 
-    /// The groups by their names.
+    /// Returns the consumer groups, ordered by name.
     pub fn groups(&self) -> impl Iterator<Item = GroupRef<'_>> {
         self.groups.iter().flat_map(|groups| groups.iter())
     }
 
-    /// How many groups there are.
+    /// Returns the number of consumer groups.
     pub fn groups_len(&self) -> usize {
         self.groups.as_ref().map_or(0, |groups| groups.len())
     }
 
-    /// A group.
+    /// Returns the consumer group called `name`.
     pub fn group(&self, name: &[u8]) -> Option<GroupRef<'_>> {
         self.groups.as_ref()?.get(name)
     }
 
-    /// Creates a group that was delivered all entries up to an id. Returns whether it is new: an
-    /// old one is left as it is.
+    /// Creates a consumer group with last delivered id `last` and entries-read counter `read`.
+    /// Returns `false` and changes nothing if the group already exists.
     pub fn create_group(&mut self, name: &[u8], last: EntryId, read: Option<u64>) -> bool {
         self.groups.get_or_insert_default().create(name, last, read)
     }
 
-    /// Removes a group with its consumers and pending entries. Returns whether it was there.
+    /// Removes a group with its consumers and pending entries. Returns whether it existed.
     pub fn destroy_group(&mut self, name: &[u8]) -> bool {
         let Some(groups) = self.groups.as_mut() else { return false };
         let destroyed = groups.destroy(name);
@@ -203,7 +206,8 @@ impl Stream {
         destroyed
     }
 
-    /// Changes a group, if it is there. The entries can be read meanwhile.
+    /// Applies `edit` to the group called `name`, or returns `None` if there is no such group. The
+    /// closure can also read the stream's entries.
     pub fn edit_group<R>(
         &mut self,
         name: &[u8],
@@ -212,10 +216,11 @@ impl Stream {
         self.groups.as_mut()?.edit(&self.log, name, edit)
     }
 
-    /// Shows each part of the content once, as bytes of their own, the same for equal streams.
+    /// Calls `show` with a canonical encoding of each part of the stream: its metadata and every
+    /// entry, group, consumer and pending entry. Equal streams produce identical output.
     pub fn describe(&self, show: &mut dyn FnMut(&[u8])) {
         let mut out = Vec::new();
-        let mut tell = |mark: u8, numbers: &[u64], words: &mut dyn Iterator<Item = &[u8]>| {
+        let mut emit_part = |mark: u8, numbers: &[u64], words: &mut dyn Iterator<Item = &[u8]>| {
             out.clear();
             out.push(mark);
             numbers.iter().for_each(|number| put_varint(&mut out, *number));
@@ -224,28 +229,28 @@ impl Stream {
         };
         let (last, removed) = (self.log.last_id(), self.log.max_removed_id());
         let facts = [last.ms, last.seq, removed.ms, removed.seq, self.log.added()];
-        tell(0, &facts, &mut std::iter::empty());
+        emit_part(0, &facts, &mut std::iter::empty());
         for entry in self.log.range(EntryId::MIN, EntryId::MAX) {
             let words = &mut entry.fields.flat_map(|(name, value)| [name, value]);
-            tell(1, &[entry.id.ms, entry.id.seq], words);
+            emit_part(1, &[entry.id.ms, entry.id.seq], words);
         }
         for group in self.groups() {
-            let facts = group.facts();
+            let facts = group.state();
             let read = facts.read.map_or(0, |read| read.wrapping_add(1));
-            tell(2, &[facts.last.ms, facts.last.seq, read], &mut [group.name()].into_iter());
+            emit_part(2, &[facts.last.ms, facts.last.seq, read], &mut [group.name()].into_iter());
             for consumer in group.consumers() {
                 let words = &mut [group.name(), consumer.name()].into_iter();
-                tell(3, &[consumer.seen().0], words);
+                emit_part(3, &[consumer.seen().0], words);
             }
             for PendingEntry { id, delivery } in group.pending(EntryId::MIN) {
                 let words = &mut [group.name(), group.consumer_name(delivery.consumer)].into_iter();
-                tell(4, &[id.ms, id.seq, delivery.time.0, delivery.count], words);
+                emit_part(4, &[id.ms, id.seq, delivery.time.0, delivery.count], words);
             }
         }
     }
 
-    /// Frees a bounded part of a stream that was deleted; false once there is nothing left. What
-    /// clones share is left to them.
+    /// Performs one bounded step of lazily freeing a deleted stream. Returns whether more remains.
+    /// Blocks shared with a clone stay allocated until that clone is freed.
     pub fn shrink(&mut self) -> bool {
         let mut blocks = SHRINK_BLOCKS;
         if self.log.shrink(&mut blocks) {
@@ -259,7 +264,8 @@ impl Stream {
     }
 }
 
-/// Milliseconds that have passed since a moment. Clocks of leaders may differ.
+/// Returns the milliseconds elapsed from `since` to `now`. Saturates at 0, because successive
+/// leaders' clocks may differ.
 pub fn idle(now: Millis, since: Millis) -> u64 {
     now.0.saturating_sub(since.0)
 }

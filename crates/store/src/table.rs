@@ -1,10 +1,11 @@
-//! A table: the items of one key space of one partition, found by key.
+//! A table: the hash table that maps keys to items for one key space of one partition.
 //!
-//! It is an extendible hash table (Fagin et al. 1979) whose buckets are small hash tables:
+//! It is an extendible hash table (Fagin et al. 1979) whose buckets, called *segments*, are small
+//! hash tables:
 //!
 //! ```text
-//!             depth top bits                low 16 bits, the tag: the top bits of it are the
-//!   hash =  | 0 1 1 ..       ..       | .. ..  home in the segment, the whole lies in the cell
+//!             top `depth` bits              low 16 bits: the tag. Its top bits select the home
+//!   hash =  | 0 1 1 ..       ..       | .. ..  cell in the segment; the cell stores all of it
 //!               |
 //!   directory   v          segments
 //!   | . | . | . | . | ..   | cells: [tag|*][    ][tag|*][tag|*][    ] .. up to 1024 |
@@ -13,41 +14,47 @@
 //!                                          item: key, value, expiry in one allocation
 //! ```
 //!
-//! - **No pause for growth**: a full segment doubles from 16 cells to 1024, then splits in two by
-//!   the next bit of the hash. Doubling needs only the tags; splitting hashes the 800 keys of one
-//!   segment. The directory doubles by copying four bytes a segment.
-//! - **Few misses**: directory and segment heads stay in the cache, so a lookup costs one miss for
-//!   the cell and one for the item. The tag tells all but one in a hundred wrong items off
-//!   without looking at them. Both misses can be overlapped over a batch: first
-//!   [`Table::prefetch_slot`] for all keys, then [`Table::prefetch_item`], then for collections
-//!   [`Table::prefetch_value`], then the operations.
-//! - **Little memory**: eight bytes a cell, a half to four fifths of the cells used.
-//! - **Floods**: keys made to collide in the top bits would double the directory for ever. So it
-//!   may not outgrow the segments ([`DIRECTORY_SLACK`]); when it would, the segment grows past
-//!   1024 cells instead. Keys with one hash altogether are slow to find, but no worse. (The seed
-//!   of the hash is there to keep clients from making such keys.)
+//! - **No pause for growth.** A full segment doubles from 16 cells up to 1024, and then splits in
+//!   two on the next hash bit. Doubling needs only the tags. Splitting rehashes the roughly 800
+//!   keys of one segment. Doubling the directory copies four bytes per segment.
+//!
+//! - **Few cache misses.** The directory and segment headers stay in the cache, so a lookup costs
+//!   one miss for the cell and one for the item. The tag rejects 99% of non-matching items without
+//!   reading them. A batch can overlap its misses: call [`Table::prefetch_slot`] for all keys, then
+//!   [`Table::prefetch_item`], then [`Table::prefetch_value`] for collections, and then run the
+//!   operations.
+//!
+//! - **Low overhead.** A cell takes eight bytes, and 50% to 80% of the cells are occupied.
+//!
+//! - **Hash flooding.** Keys that collide in the top bits would double the directory without bound,
+//!   so its size is limited relative to the number of segments ([`DIRECTORY_SLACK`]). At the limit,
+//!   the segment grows beyond 1024 cells instead. Keys with identical hashes only make lookups
+//!   slow. The hash seed keeps clients from crafting such keys.
 //!
 //! # Scanning
 //!
-//! A cursor is a place in the order of (top 22 bits of the hash, tag), in which segments are
-//! intervals. It names a segment by the prefix that its items' hashes share, and a tag: what lies
-//! in segments before that one has been visited, and in that one each item with a lesser tag. It
-//! survives every change of the table. Suppose an item is there throughout the scan.
+//! A cursor is a position in the order of (top 22 hash bits, tag), in which each segment is an
+//! interval. It consists of a segment's hash prefix and a tag. All earlier segments have been
+//! visited, as have this segment's items with smaller tags. An item that exists throughout a scan
+//! is visited, however the table changes:
 //!
-//! 1. A segment is scanned in the order of tags, whatever its capacity at each call
-//!    ([`Segment::scan`]), so doubling and halving between calls lose nothing.
-//! 2. When the segment at whose tag *t* the cursor stands is split, the scan goes on at tag *t*
-//!    of the left part and visits the right part from its beginning. What is visited twice has a
-//!    tag less than *t*; nothing is left out.
-//! 3. Segments are never merged (only made small, down to 16 cells), and after a `clear` no item
-//!    was there throughout.
-//! 4. Another replica may have split less. There a cursor's prefix, whose length it tells, can be
-//!    longer than that of the segment around it: "each item with a lesser tag" is then known of a
-//!    part of the segment only, so the segment is visited from its beginning.
+//! 1. A segment is scanned in tag order regardless of its capacity ([`Segment::scan`]), so resizing
+//!    between calls skips nothing.
+//!
+//! 2. If the cursor's segment splits while the cursor is at tag *t*, the scan continues at *t* in
+//!    the left half and visits the right half from its start. Items with tags below *t* may be
+//!    visited twice, but none is skipped.
+//!
+//! 3. Segments are never merged. They only shrink, down to 16 cells. After a `clear`, no item has
+//!    existed throughout the scan.
+//!
+//! 4. Another replica may have split less, so the cursor's prefix, whose length is encoded in the
+//!    cursor, can be longer than that of the enclosing segment. The tag then describes only part of
+//!    that segment, so the scan restarts the segment from its beginning.
 //!
 //! # Copying
 //!
-//! A table can be copied as it is at one moment while it goes on changing: see [`copying`].
+//! A table supports point-in-time copies while writes continue: see [`copying`].
 
 mod cell;
 mod copying;
@@ -56,62 +63,64 @@ mod segment;
 use crate::item::{Item, ItemRef};
 use crate::large::Large;
 use cell::Cell;
-use copying::Copying;
-pub(crate) use copying::Purpose;
+pub(crate) use copying::CopyPurpose;
+use copying::TableCopy;
 use quorate_base::ids::Millis;
 use segment::{CELLS_SPLIT, Segment};
 
-/// A scan's cursor is less than two to this power: the bits above are the caller's.
+/// The width of a scan cursor in bits. The caller may use the higher bits.
 pub const CURSOR_BITS: u32 = PREFIX_BITS + 1 + TAG_BITS;
 
-/// Bits of the hash that the directory may use at most. That is enough for about three billion items;
-/// beyond them segments grow. More bits would make cursors too large for clients that use doubles.
+/// The maximum number of hash bits that the directory uses. This suffices for about three billion
+/// items, after which segments grow instead. More bits would make cursors too large for clients
+/// that store them as doubles.
 pub(super) const PREFIX_BITS: u32 = 22;
-/// Bits of the hash that a cell keeps.
+/// The number of hash bits that a cell stores.
 pub(super) const TAG_BITS: u32 = 16;
 
-/// The directory has at most so many entries for each segment. With a good hash segments fill at
-/// nearly the same time and two would do.
+/// The maximum number of directory entries per segment. With a good hash, segments fill at nearly
+/// the same rate and two would suffice.
 const DIRECTORY_SLACK: usize = 8;
 
-/// Items of a segment of a table that is made for many: four fifths of what fits into 1024 cells,
-/// so that hardly any segment is split while it fills.
+/// The target number of items per segment in a preallocated table. It is 80% of the item limit of a
+/// 1024-cell segment, so few segments split while the table fills.
 const SEGMENT_ITEMS: usize = 650;
 
-/// A table is not made for more items than two to this power: what it was told may be wrong.
+/// The base-2 logarithm of the largest item count to preallocate for. The requested count may be
+/// wrong.
 const RESERVED_BITS: u32 = 28;
 
-/// How many cells a pick looks at between two looks at what it has.
+/// The number of cells that a random pick scans before it checks for a result.
 const PICK_CELLS: usize = 16;
 
-/// How far ahead of the key that is hashed a split prefetches.
+/// The prefetch distance, in cells, while a split rehashes keys.
 const SPLIT_AHEAD: usize = 8;
 
-/// Where an item lies; valid until the table is changed.
+/// The position of an item. It is valid only until the table changes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct CellPlace {
+pub(crate) struct CellPosition {
     segment: u32,
     cell: u32,
 }
 
-/// Items by key.
+/// A hash table of items, indexed by key.
 pub(crate) struct Table {
-    /// For each value of the hash's top `depth` bits the segment of its items.
+    /// The segment index for each value of the hash's top `depth` bits.
     directory: Vec<u32>,
     depth: u32,
     segments: Vec<Segment>,
-    /// Cells of all segments.
+    /// The total number of cells in all segments.
     cells: usize,
     len: usize,
-    /// Items with an expiry.
+    /// The number of items with an expiry.
     volatile: usize,
-    /// What the items' allocations take.
+    /// The total memory usage of the items, in bytes.
     item_bytes: usize,
-    /// The copies of the table that are under way, one of each purpose at most.
-    copies: Vec<Copying>,
-    /// The laps of segments that need not be copied any more, a bit a purpose; that of all
-    /// segments when no copy of the purpose is under way.
-    laps: u8,
+    /// The copies in progress, at most one per purpose.
+    copies: Vec<TableCopy>,
+    /// The current copy epoch, one bit per purpose. A segment whose bit matches needs no copying.
+    /// All segments match while no copy for that purpose is in progress.
+    epochs: u8,
 }
 
 impl Default for Table {
@@ -121,18 +130,18 @@ impl Default for Table {
 }
 
 impl Table {
-    /// A table without items.
+    /// Creates an empty table.
     pub(crate) fn new() -> Table {
-        Table::with_room(0)
+        Table::with_capacity(0)
     }
 
-    /// A table without items that will hardly have to grow for so many.
-    pub(crate) fn with_room(items: usize) -> Table {
+    /// Creates an empty table that can hold about `items` items with little resizing.
+    pub(crate) fn with_capacity(items: usize) -> Table {
         let items = items.min(1 << RESERVED_BITS);
         let depth = items.div_ceil(SEGMENT_ITEMS).next_power_of_two().ilog2();
-        // Segments do not fill evenly: an eighth is more than four times the deviation to expect.
+        // Segments fill unevenly. An extra eighth covers more than four standard deviations.
         let room = (items >> depth) + (items >> depth) / 8;
-        let segment = || Segment::with_room(room, depth as u8);
+        let segment = || Segment::for_items(room, depth as u8);
         let segments: Vec<Segment> = std::iter::repeat_with(segment).take(1 << depth).collect();
         Table {
             directory: (0..1 << depth).collect(),
@@ -143,23 +152,24 @@ impl Table {
             volatile: 0,
             item_bytes: 0,
             copies: Vec::new(),
-            laps: 0,
+            epochs: 0,
         }
     }
 
-    /// How many items there are.
+    /// Returns the number of items.
     #[inline]
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    /// How many items have an expiry.
+    /// Returns the number of items with an expiry.
     #[inline]
     pub(crate) fn volatile(&self) -> usize {
         self.volatile
     }
 
-    /// The memory held: items, cells, segments, directory.
+    /// Returns the memory usage in bytes of the items, cells, segments, directory and buffered copy
+    /// data.
     #[inline]
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Table>()
@@ -170,50 +180,54 @@ impl Table {
             + self.all_copied_ahead()
     }
 
-    /// The directory's entry for the hash.
+    /// Returns the directory index for `hash`.
     #[inline]
     fn entry(&self, hash: u64) -> usize {
-        // In two steps, since none of 64 bits cannot be had by one shift.
+        // Shift in two steps, because a single shift by 64 would overflow when `depth` is 0.
         ((hash >> (64 - PREFIX_BITS)) >> (PREFIX_BITS - self.depth)) as usize
     }
 
-    /// The number of the segment that holds items of the hash.
+    /// Returns the index of the segment that covers `hash`.
     #[inline]
     fn route(&self, hash: u64) -> usize {
         self.directory[self.entry(hash)] as usize
     }
 
-    /// Where the key lies, if it is there.
+    /// Returns the position of the key, if it exists.
     #[inline]
-    pub(crate) fn find(&self, hash: u64, key: &[u8]) -> Option<CellPlace> {
+    pub(crate) fn find(&self, hash: u64, key: &[u8]) -> Option<CellPosition> {
         let segment = self.route(hash);
         let cell = self.segments[segment].find(hash, key)?;
-        Some(CellPlace { segment: segment as u32, cell: cell as u32 })
+        Some(CellPosition { segment: segment as u32, cell: cell as u32 })
     }
 
-    /// Whether there is an item of this hash whose key `is_it`.
-    pub(crate) fn holds(&self, hash: u64, is_it: impl Fn(&[u8]) -> bool) -> bool {
-        self.segments[self.route(hash)].holds(hash, is_it)
+    /// Returns whether an item with this hash has a key that satisfies `matches`.
+    pub(crate) fn holds(&self, hash: u64, matches: impl Fn(&[u8]) -> bool) -> bool {
+        self.segments[self.route(hash)].holds(hash, matches)
     }
 
-    /// The item at a place just found.
+    /// Returns the item at `place`, which must still be valid.
     #[inline]
-    pub(crate) fn at(&self, place: CellPlace) -> ItemRef<'_> {
+    pub(crate) fn at(&self, place: CellPosition) -> ItemRef<'_> {
         match self.segments[place.segment as usize].at(place.cell as usize).item() {
             Some(item) => item,
             None => stale(place),
         }
     }
 
-    /// Changes the item at a place just found. The place stays valid.
+    /// Modifies the item at `place` and updates the table's totals. The position stays valid.
     #[inline]
-    pub(crate) fn edit<R>(&mut self, place: CellPlace, change: impl FnOnce(&mut Item) -> R) -> R {
+    pub(crate) fn edit<R>(
+        &mut self,
+        place: CellPosition,
+        change: impl FnOnce(&mut Item) -> R,
+    ) -> R {
         self.about_to_change(place);
         let cell = self.segments[place.segment as usize].at_mut(place.cell as usize);
         let edited = cell.edit(|item| {
-            let before = (item.bytes(), item.as_ref().soonest().is_some());
+            let before = (item.bytes(), item.as_ref().earliest_expiry().is_some());
             let result = change(item);
-            (result, before, (item.bytes(), item.as_ref().soonest().is_some()))
+            (result, before, (item.bytes(), item.as_ref().earliest_expiry().is_some()))
         });
         let Some((result, before, after)) = edited else { stale(place) };
         self.item_bytes = self.item_bytes - before.0 + after.0;
@@ -226,7 +240,7 @@ impl Table {
     #[inline]
     pub(crate) fn overwrite(
         &mut self,
-        place: CellPlace,
+        place: CellPosition,
         value: &[u8],
         expires: Option<Millis>,
     ) -> bool {
@@ -235,53 +249,54 @@ impl Table {
         cell.edit(|item| item.overwrite(value, expires)).unwrap_or_else(|| stale(place))
     }
 
-    /// Sets the second in which the item at a place just found was last used.
+    /// Sets the last-access time of the item at `place`, in seconds.
     #[inline]
-    pub(crate) fn use_at(&mut self, place: CellPlace, second: u32) {
-        self.segments[place.segment as usize].at_mut(place.cell as usize).use_at(second);
+    pub(crate) fn set_last_access(&mut self, place: CellPosition, second: u32) {
+        self.segments[place.segment as usize].at_mut(place.cell as usize).set_last_access(second);
     }
 
-    /// The value at a place just found, to be written to.
+    /// Returns the value bytes of the item at `place` for writing.
     #[inline]
-    pub(crate) fn value_mut(&mut self, place: CellPlace) -> &mut [u8] {
+    pub(crate) fn value_mut(&mut self, place: CellPosition) -> &mut [u8] {
         self.about_to_change(place);
         self.segments[place.segment as usize].at_mut(place.cell as usize).value_mut()
     }
 
-    /// Puts an item whose key is not there. `rehash` gives the hash of any key, this one's too.
+    /// Inserts an item whose key is absent. `rehash` must return the hash of any key, including
+    /// this one.
     #[inline]
     pub(crate) fn insert(
         &mut self,
         hash: u64,
         item: Item,
         rehash: impl Fn(&[u8]) -> u64,
-    ) -> CellPlace {
+    ) -> CellPosition {
         debug_assert!(self.find(hash, item.as_ref().key()).is_none());
         let mut segment = self.route(hash);
         if !self.copies.is_empty() {
-            self.copy_first(segment, None);
+            self.copy_before_write(segment, None);
         }
-        // A split may leave everything in one part, hence a loop. It ends: splits are bounded by
-        // the directory's slack, and doubling makes room.
+        // A split may leave all items in one half, hence the loop. It terminates because the
+        // directory limit bounds the splits, and doubling always frees space.
         while self.segments[segment].is_full() {
-            self.make_room(hash, &rehash);
+            self.grow_segment(hash, &rehash);
             segment = self.route(hash);
         }
         self.len += 1;
         self.item_bytes += item.bytes();
-        self.volatile += usize::from(item.as_ref().soonest().is_some());
+        self.volatile += usize::from(item.as_ref().earliest_expiry().is_some());
         let cell = self.segments[segment].insert(Cell::new(hash as u16, item));
-        CellPlace { segment: segment as u32, cell: cell as u32 }
+        CellPosition { segment: segment as u32, cell: cell as u32 }
     }
 
-    /// Takes the item at a place just found out. No place stays valid.
-    pub(crate) fn remove(&mut self, place: CellPlace) -> Item {
+    /// Removes and returns the item at `place`. This invalidates all positions.
+    pub(crate) fn remove(&mut self, place: CellPosition) -> Item {
         self.about_to_change(place);
         let segment = &mut self.segments[place.segment as usize];
         let Some(item) = segment.remove(place.cell as usize) else { stale(place) };
         self.len -= 1;
         self.item_bytes -= item.bytes();
-        self.volatile -= usize::from(item.as_ref().soonest().is_some());
+        self.volatile -= usize::from(item.as_ref().earliest_expiry().is_some());
         if segment.is_sparse() {
             self.cells -= segment.capacity() / 2;
             segment.set_capacity(segment.capacity() / 2);
@@ -289,8 +304,9 @@ impl Table {
         item
     }
 
-    /// Frees some hundred items of a table that is not used any more, but for their large collections,
-    /// which are handed over; false once it is empty.
+    /// Frees one segment of a discarded table, which holds several hundred items. Their large
+    /// collections are passed to `hand_over` instead of being freed. Returns `false` once no
+    /// segments remain.
     pub(crate) fn shrink(&mut self, mut hand_over: impl FnMut(Box<Large>)) -> bool {
         let Some(segment) = self.segments.pop() else { return false };
         self.cells -= segment.capacity();
@@ -304,17 +320,17 @@ impl Table {
         true
     }
 
-    /// To be called before an item changes.
+    /// Preserves the item for any copies in progress. Must be called before an item is modified.
     #[inline]
-    fn about_to_change(&mut self, place: CellPlace) {
+    fn about_to_change(&mut self, place: CellPosition) {
         if !self.copies.is_empty() {
-            self.copy_first(place.segment as usize, Some(place.cell as usize));
+            self.copy_before_write(place.segment as usize, Some(place.cell as usize));
         }
     }
 
-    /// Doubles the full segment of the hash, or splits it.
+    /// Doubles or splits the full segment that covers `hash`.
     #[cold]
-    fn make_room(&mut self, hash: u64, rehash: &impl Fn(&[u8]) -> u64) {
+    fn grow_segment(&mut self, hash: u64, rehash: &impl Fn(&[u8]) -> u64) {
         let index = self.route(hash);
         let depth = u32::from(self.segments[index].depth);
         let may_split = depth < self.depth
@@ -329,22 +345,24 @@ impl Table {
         }
     }
 
-    /// Splits the segment of the hash by the next bit, doubling the directory if need be.
+    /// Splits the segment that covers `hash` on its next hash bit, doubling the directory if
+    /// necessary.
     fn split(&mut self, hash: u64, rehash: &impl Fn(&[u8]) -> u64) {
         let left = self.route(hash);
-        debug_assert!(self.segments[left].laps == self.laps, "what changes is copied first");
+        debug_assert!(self.segments[left].epochs == self.epochs, "what changes is copied first");
         let right = self.segments.len();
         let depth = u32::from(self.segments[left].depth);
         if depth == self.depth {
             self.directory = self.directory.iter().flat_map(|&segment| [segment; 2]).collect();
             self.depth += 1;
         }
-        // The segment has a run of the directory's entries; its right half changes hands.
+        // The segment owns a contiguous range of directory entries. Assign the upper half to the
+        // new segment.
         let run = 1 << (self.depth - depth);
         let first = self.entry(hash) & !(run - 1);
         self.directory[first + run / 2..first + run].fill(right as u32);
 
-        let segment = std::mem::replace(&mut self.segments[left], Segment::with_room(0, 0));
+        let segment = std::mem::replace(&mut self.segments[left], Segment::for_items(0, 0));
         self.cells -= segment.capacity();
         let cells = segment.into_cells();
         let (mut lefts, mut rights) = (Vec::new(), Vec::new());
@@ -361,8 +379,8 @@ impl Table {
         }
         let depth = depth as u8 + 1;
         let [left_part, right_part] = [lefts, rights].map(|cells| {
-            let mut segment = Segment::with_room(cells.len(), depth);
-            segment.laps = self.laps;
+            let mut segment = Segment::for_items(cells.len(), depth);
+            segment.epochs = self.epochs;
             self.cells += segment.capacity();
             for cell in cells {
                 segment.insert(cell);
@@ -373,18 +391,20 @@ impl Table {
         self.segments.push(right_part);
     }
 
-    /// The segment around a prefix of [`PREFIX_BITS`], with the first of its prefixes and their
-    /// number.
+    /// Returns the segment that covers a [`PREFIX_BITS`]-bit prefix, with the first prefix that it
+    /// covers and the number of such prefixes.
     fn interval(&self, prefix: u64) -> (&Segment, u64, u64) {
         let segment = &self.segments[self.route(prefix << (64 - PREFIX_BITS))];
         let width = 1 << (PREFIX_BITS - u32::from(segment.depth));
         (segment, prefix & !(width - 1), width)
     }
 
-    /// Visits items from `cursor` (0 = start) until at least `budget` cells were examined; returns
-    /// the next cursor, 0 at the end. See the module's documentation for what it guarantees.
+    /// Visits items from `cursor` until at least `budget` cells have been examined. Returns the
+    /// next cursor. A cursor of 0 marks both the start and the end. The module documentation states
+    /// the guarantees.
     ///
-    /// Any number will do as a cursor; one that was never returned starts somewhere.
+    /// Any number is accepted as a cursor. One that was never returned starts at an arbitrary
+    /// position.
     pub(crate) fn scan<'a>(
         &'a self,
         cursor: u64,
@@ -402,8 +422,8 @@ impl Table {
             if let Some(tag) = next {
                 return Cursor { prefix: start, depth: segment.depth.into(), tag }.encode();
             }
-            // Nothing is known of the next segment, as of one that was split off a segment with
-            // the longest prefix there can be.
+            // The next segment's depth is unknown here, so use the maximum. With tag 0, the scan
+            // starts at the beginning of that segment for any depth.
             (prefix, depth, tag) = (start + width, PREFIX_BITS, 0);
             if prefix == 1 << PREFIX_BITS {
                 return 0;
@@ -415,8 +435,9 @@ impl Table {
         }
     }
 
-    /// Visits all items whose hashes begin with these bits, and some others.
-    pub(crate) fn beginning<'a>(
+    /// Visits all items whose hashes start with the `count`-bit prefix `bits`, and possibly other
+    /// items from the same segments.
+    pub(crate) fn for_each_with_prefix<'a>(
         &'a self,
         bits: u64,
         count: u32,
@@ -431,18 +452,19 @@ impl Table {
         }
     }
 
-    /// Some item that `wanted` agrees to, chosen by `dice`, each about as likely as the others;
-    /// `None` when there is no such item.
+    /// Returns an item that satisfies `wanted`, selected roughly uniformly by the random bits in
+    /// `random`. Returns `None` if there is no such item.
     pub(crate) fn pick(
         &self,
-        dice: u64,
+        random: u64,
         wanted: impl Fn(ItemRef<'_>) -> bool,
     ) -> Option<ItemRef<'_>> {
-        let (segment, prefix, _) = self.interval(dice >> (64 - PREFIX_BITS));
-        let mut cursor = Cursor { prefix, depth: segment.depth.into(), tag: dice as u16 }.encode();
+        let (segment, prefix, _) = self.interval(random >> (64 - PREFIX_BITS));
+        let mut cursor =
+            Cursor { prefix, depth: segment.depth.into(), tag: random as u16 }.encode();
         let mut picked = None;
         let mut ends = 0;
-        // From there to the end, then once more from the start.
+        // Scan from the random position to the end, and then once more from the start.
         while picked.is_none() && ends < 2 {
             cursor = self.scan(cursor, PICK_CELLS, &mut |item| {
                 if picked.is_none() && wanted(item) {
@@ -454,38 +476,38 @@ impl Table {
         picked
     }
 
-    /// Prefetches where a search for the hash begins.
+    /// Prefetches the cell at which a lookup of `hash` starts.
     #[inline]
     pub(crate) fn prefetch_slot(&self, hash: u64) {
         self.segments[self.route(hash)].prefetch_home(hash);
     }
 
-    /// Prefetches the item that the hash most likely stands for.
+    /// Prefetches the item that most likely matches `hash`.
     #[inline]
     pub(crate) fn prefetch_item(&self, hash: u64) {
         self.segments[self.route(hash)].prefetch_item(hash);
     }
 
-    /// Prefetches the value of that item as far as [`Table::prefetch_item`] did not, if it is a
-    /// collection: for operations that go through it.
+    /// Prefetches the parts of that item's collection that [`Table::prefetch_item`] does not cover,
+    /// for operations that search the collection.
     #[inline]
     pub(crate) fn prefetch_value(&self, hash: u64) {
         self.segments[self.route(hash)].prefetch_value(hash);
     }
 }
 
-/// Where a scan goes on, as in the module's documentation.
+/// A decoded scan cursor. See the module documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Cursor {
-    /// The top bits that the segment's items share, followed by zeros.
+    /// The hash prefix that the segment's items share, padded with zeros.
     pub(super) prefix: u64,
-    /// How many bits they share.
+    /// The length of the prefix in bits.
     pub(super) depth: u32,
     pub(super) tag: u16,
 }
 
 impl Cursor {
-    /// The prefix, closed by a one so that its length can be told; then the tag.
+    /// Encodes the prefix, a terminating 1 bit that marks its length, and the tag.
     pub(super) fn encode(self) -> u64 {
         let close = 1 << (PREFIX_BITS - self.depth);
         (self.prefix << 1 | close) << TAG_BITS | u64::from(self.tag)
@@ -502,19 +524,18 @@ impl Cursor {
     }
 }
 
-/// A place is used up by the next change of the table; one used later is a broken invariant of
-/// ours, which stops the node.
+/// Panics because a position was used after the table changed. This is a broken invariant, so it
+/// stops the node.
 #[cold]
-fn stale(place: CellPlace) -> ! {
+fn stale(place: CellPosition) -> ! {
     unreachable!("no item at {place:?}");
 }
 
-/// Asks for a cache line that is about to be read.
+/// Prefetches the cache line at `address`.
 #[inline]
 pub(super) fn prefetch(address: *const u8) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
-    // SAFETY: a prefetch reads nothing the program can see and does not fault, whatever the
-    // address.
+    // SAFETY: a prefetch has no observable effect and never faults, whatever the address.
     unsafe {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
         _mm_prefetch::<_MM_HINT_T0>(address.cast());

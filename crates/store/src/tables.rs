@@ -1,45 +1,45 @@
-//! The tables of one partition: what its operations read and write.
+//! The tables of one partition, which its operations read and write.
 //!
-//! [`Tables`] adds two things to a [`Table`]: there are [`STORED_TABLES`] of them, each made when first
-//! written to, and items *expire*.
+//! [`Tables`] holds [`STORED_TABLES`] instances of [`Table`], each created on its first write, and
+//! adds key expiry.
 //!
-//! Time is an argument, and expiry is decided where it can be logged. An operation that writes
-//! runs at the stamp in its log entry, the same on every replica, so it may remove what it finds
-//! expired: everybody removes it at the same place of the log. An operation that reads is not
-//! logged, so it must not change anything: it hides what it finds expired and notes the key
-//! ([`Tables::take_expired`]), so that the partition logs a removal ([`Tables::expire`]).
+//! The current time is always an argument, and expired items are removed only through the log. A
+//! write runs at the timestamp in its log entry, which is the same on every replica. It may
+//! therefore remove the expired items that it finds: all replicas do so at the same log position. A
+//! read is not logged and must not change anything. It hides expired items and records their keys
+//! ([`Tables::take_expired`]), so that the partition can log their removal ([`Tables::expire`]).
 //!
-//! An item expires *at* its expiry: it is there at the millisecond before. Fields of hashes expire in
-//! the same way: who meets a hash with expired fields removes some of them or notes the key, and sees
-//! none of them.
+//! An item is expired *at* its expiry time, and is last visible one millisecond earlier. Hash
+//! fields expire in the same way: a write removes some of the expired fields, a read records the
+//! key, and neither sees an expired field.
 
 mod backup;
 mod expiries;
-mod made;
+mod restore;
 mod scratch;
 mod verification;
 
 use crate::collection::{Draft, Form, Thresholds, expect};
-use crate::eventual::copy::EventualCopy;
+use crate::events::{CHANGED, EventCode, KeyEventLog};
 use crate::eventual::record::SiblingRule;
+use crate::eventual::replica::EventualReplica;
 use crate::hash::{HashMut, HashRef};
 use crate::item::Item;
 pub use crate::item::ItemRef;
 use crate::key_state::{HeldValue, KeyState};
 use crate::large::Large;
 use crate::list::{ListMut, ListRef};
-use crate::news::{CHANGED, EventCode, KeyNews};
 use crate::pages::PagedItem;
 use crate::set::{SetMut, SetRef};
 use crate::sorted_set::{SortedSetMut, SortedSetRef};
 use crate::stream::{Stream, StreamMut};
-use crate::table::{CellPlace, Purpose, Table};
+use crate::table::{CellPosition, CopyPurpose, Table};
 pub use crate::value::{Encoding, ValueBuf};
 use crate::value::{Value, ValueType, WrongType};
-use crate::waiters::{Stand, Waiters};
+use crate::waiters::{WaitTarget, Waiters};
 use crate::watches::Watches;
+pub use backup::BackupStarted;
 use backup::Backups;
-pub use backup::Begun;
 pub use expiries::Expiries;
 use foldhash::SharedSeed;
 use foldhash::quality::FoldHasher;
@@ -48,55 +48,56 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::hash::Hasher;
 use std::sync::OnceLock;
+pub use verification::ContentDigest;
 use verification::Verification;
-pub use verification::Verified;
 
-/// Whether an operation may change what it touches. `Write` is the greater claim.
+/// Whether an operation may modify the data that it accesses. `Write` orders after `Read`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Access {
-    /// Looks only.
+    /// The operation only reads.
     Read,
-    /// May change.
+    /// The operation may write.
     Write,
 }
 
-/// At most so many expired fields of a hash are removed at a time, which takes less than a
-/// millisecond; the others are hidden until they are.
+/// The maximum number of expired hash fields removed in one step, which takes less than a
+/// millisecond. The remaining fields stay hidden until they are removed.
 const FIELDS_EXPIRED_MAX: usize = 1024;
-/// So often it is done in a cycle of active expiry.
+/// The maximum number of field removal steps for one hash in a cycle of active expiry.
 const FIELD_STEPS_MAX: usize = 8;
 
-/// At most so many expired keys are noted at a time; the others are met again.
+/// The maximum number of expired keys recorded for removal at a time. Further keys are found again
+/// later.
 pub const EXPIRED_NOTED_MAX: usize = 1024;
 
-/// The hash that places a key inside its table: foldhash, seeded.
+/// The seeded foldhash function that locates a key within its table.
 ///
-/// It is independent of the hash that chose the partition, on which all keys of a partition agree
-/// to some extent. Its seed is the cluster's: the hash of a key travels with an operation, and a
-/// scan's cursor is a place in the order of hashes.
+/// It is independent of the hash that selects the partition, because the keys of one partition have
+/// similar values of that hash. All nodes use the same seed, because an operation carries its key's
+/// hash and a scan cursor is a position in hash order.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyHasher {
     seed: u64,
-    /// Drawn from the seed too: with foldhash's fixed constants a client could make keys that
+    /// Also derived from the seed. With foldhash's fixed constants, a client could craft keys that
     /// collide under every seed.
     shared: &'static SharedSeed,
 }
 
 impl KeyHasher {
-    /// The hash function of this seed. Made once and copied: its few words live as long as the
-    /// process.
+    /// Creates the hasher for `seed`. Each call leaks a few words, so create the hasher once and
+    /// copy it.
     pub fn new(seed: u64) -> KeyHasher {
         KeyHasher { seed, shared: Box::leak(Box::new(SharedSeed::from_u64(seed))) }
     }
 
-    /// A hash function that is the same everywhere: for digests and checks, where no client chooses
-    /// what collides.
+    /// Returns a hasher with a fixed seed, for digests and checks in which clients cannot exploit
+    /// collisions.
     pub fn unseeded() -> KeyHasher {
         static UNSEEDED: OnceLock<KeyHasher> = OnceLock::new();
         *UNSEEDED.get_or_init(|| KeyHasher::new(0))
     }
 
-    /// The key's hash.
+    /// Returns the hash of `key`.
     #[inline]
     pub fn hash(&self, key: &[u8]) -> u64 {
         let mut hasher = FoldHasher::with_seed(self.seed, self.shared);
@@ -105,25 +106,25 @@ impl KeyHasher {
     }
 }
 
-/// A key of a table, with its placing hash.
+/// A borrowed key with its table and hash.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyRef<'k> {
     /// The table.
     pub table: TableIndex,
-    /// The placing hash.
+    /// The key's hash, from [`KeyHasher::hash`].
     pub hash: u64,
     /// The key.
     pub name: &'k [u8],
 }
 
-/// How a put treats the expiry.
+/// The effect of a put on the key's expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expires {
-    /// The item has none.
+    /// The item has no expiry.
     Never,
-    /// The item keeps the one it has, if any.
+    /// The item keeps its current expiry, if any.
     Keep,
-    /// The item expires at this moment.
+    /// The item expires at this time.
     At(Millis),
 }
 
@@ -132,46 +133,48 @@ pub struct Tables {
     tables: [Option<Box<Table>>; STORED_TABLES],
     hasher: KeyHasher,
     now: Millis,
-    /// The second of `now`, as items note when they are used.
+    /// `now` in seconds, which is the unit of an item's last-access time.
     second: u32,
-    /// Items removed because their time had come.
+    /// The number of items removed because they expired.
     expirations: u64,
-    /// Keys that reads looked for and found, and those they did not.
+    /// The number of keys that reads found. `misses` counts the keys that they did not find.
     hits: u64,
     misses: u64,
     access: Access,
-    /// Keys that reads have found expired.
+    /// The expired keys that reads have found.
     expired: Vec<(TableIndex, Vec<u8>)>,
-    /// Keys that were looked for and not found, where they are noted.
+    /// The keys that lookups did not find. `None` until [`Tables::take_missed`] enables recording.
     missed: Option<BTreeSet<(TableIndex, Vec<u8>)>>,
     watches: Watches,
     waiters: Waiters,
-    /// Tables that were cleared: to be copied to the end, and freed in steps.
+    /// Cleared tables. They are kept until their running copies finish, and then freed
+    /// incrementally.
     retired: Vec<Table>,
     backups: Backups,
-    /// Up to where collections are small.
+    /// The size limits for packed collections.
     thresholds: Thresholds,
-    /// Recycled: a small collection while it is edited.
+    /// A reusable buffer for editing a packed collection.
     packed: Vec<u8>,
-    /// Large collections that were deleted, to be freed in steps.
-    remains: Vec<Large>,
-    /// What happens to keys, while anyone wants to hear of it.
-    news: Option<Box<KeyNews>>,
-    /// What is known of eventual tables, if some are here.
-    eventual: Option<Box<EventualCopy>>,
-    /// How often dice were thrown for what reads.
-    thrown: u64,
-    /// A digest that is being made, and the latest.
+    /// Deleted large collections that are waiting to be freed incrementally.
+    garbage: Vec<Large>,
+    /// The recorded keyspace events. `None` while no client is subscribed.
+    events: Option<Box<KeyEventLog>>,
+    /// The replica state, if this partition holds eventual tables.
+    eventual: Option<Box<EventualReplica>>,
+    /// The number of random values generated for reads.
+    random_counter: u64,
+    /// The digest in progress. `verified` is the last completed digest.
     verification: Option<Verification>,
-    verified: Option<Verified>,
+    verified: Option<ContentDigest>,
     replays_legacy_entry: bool,
 }
 
-/// A table that is cleared with no more items is freed at once.
+/// The maximum number of items in a cleared table that is freed immediately.
 const CLEARED_ITEMS_MAX: usize = 1024;
-/// A deleted collection that takes less is freed at once.
-const REMAINS_BYTES_MIN: usize = 64 << 10;
-/// Bytes that are kept for small collections to be edited in.
+/// The minimum size in bytes of a deleted collection that is freed incrementally instead of
+/// immediately.
+const LAZY_FREE_BYTES_MIN: usize = 64 << 10;
+/// The maximum capacity in bytes of the edit buffer that is retained for reuse.
 const PACKED_BYTES_KEPT: usize = 64 << 10;
 
 impl std::fmt::Debug for Tables {
@@ -182,7 +185,7 @@ impl std::fmt::Debug for Tables {
 }
 
 impl Tables {
-    /// Empty tables.
+    /// Creates empty tables.
     pub fn new(hasher: KeyHasher) -> Tables {
         Tables {
             tables: [const { None }; STORED_TABLES],
@@ -201,10 +204,10 @@ impl Tables {
             backups: Backups::default(),
             thresholds: Thresholds::default(),
             packed: Vec::new(),
-            remains: Vec::new(),
-            news: None,
+            garbage: Vec::new(),
+            events: None,
             eventual: None,
-            thrown: 0,
+            random_counter: 0,
             replays_legacy_entry: false,
             verification: None,
             verified: None,
@@ -224,79 +227,82 @@ impl Tables {
         self.replays_legacy_entry = is_legacy;
     }
 
-    /// Some of the tables are a copy of eventual ones.
-    pub fn set_eventual(&mut self, copy: EventualCopy) {
+    /// Makes this partition a replica of eventual tables, with the given state.
+    pub fn set_eventual(&mut self, copy: EventualReplica) {
         self.eventual = Some(Box::new(copy));
     }
 
-    /// What is known of eventual tables, to be put back when it was used.
-    pub fn eventual_mut(&mut self) -> &mut Option<Box<EventualCopy>> {
+    /// Returns the slot that holds the eventual replica state. A caller that takes the state out
+    /// must put it back.
+    pub fn eventual_mut(&mut self) -> &mut Option<Box<EventualReplica>> {
         &mut self.eventual
     }
 
-    /// What is known of eventual tables.
-    pub fn eventual(&self) -> Option<&EventualCopy> {
+    /// Returns the eventual replica state, if any.
+    pub fn eventual(&self) -> Option<&EventualReplica> {
         self.eventual.as_deref()
     }
 
-    /// How many tombstones the table holds.
+    /// Returns the number of tombstones in the table.
     pub fn deleted(&self, table: TableIndex) -> usize {
         self.eventual.as_ref().map_or(0, |copy| copy.deleted(table))
     }
 
-    /// How concurrent writes are shown, if the table is eventual.
+    /// Returns the table's conflict resolution rule, or `None` if the table is not eventual.
     #[inline]
     pub fn rule(&self, table: TableIndex) -> Option<SiblingRule> {
         self.eventual.as_ref().and_then(|copy| *copy.rules.get(table.index())?)
     }
 
-    /// Up to where collections are small from now on.
+    /// Sets the size limits for packed collections.
     pub fn set_thresholds(&mut self, thresholds: Thresholds) {
         self.thresholds = thresholds;
     }
 
-    /// Up to where collections are small.
+    /// Returns the size limits for packed collections.
     pub fn thresholds(&self) -> Thresholds {
         self.thresholds
     }
 
-    /// Keeps a deleted collection to be freed in steps, if that takes long.
+    /// Queues a deleted collection for incremental freeing, or drops it immediately if it is small.
     #[inline]
-    fn bury(remains: &mut Vec<Large>, large: Option<Box<Large>>) {
-        let large = large.filter(|large| large.bytes() >= REMAINS_BYTES_MIN);
-        remains.extend(large.map(|large| *large));
+    fn lazy_free(garbage: &mut Vec<Large>, large: Option<Box<Large>>) {
+        let large = large.filter(|large| large.bytes() >= LAZY_FREE_BYTES_MIN);
+        garbage.extend(large.map(|large| *large));
     }
 
-    /// Frees some of what was deleted: parts of large collections, and of tables; false if nothing is
-    /// left that can be freed now.
+    /// Frees a bounded part of the deleted collections and cleared tables. Returns `false` if
+    /// nothing can be freed now.
     pub fn free_some(&mut self) -> bool {
-        if let Some(large) = self.remains.last_mut() {
+        if let Some(large) = self.garbage.last_mut() {
             if !large.shrink() {
-                self.remains.pop();
+                self.garbage.pop();
             }
             return true;
         }
-        let Some(at) = self.retired.iter().position(|table| !table.is_copied()) else {
+        let Some(at) = self.retired.iter().position(|table| !table.has_active_copy()) else {
             return false;
         };
-        let remains = &mut self.remains;
-        if !self.retired[at].shrink(|large| Tables::bury(remains, Some(large))) {
+        let garbage = &mut self.garbage;
+        if !self.retired[at].shrink(|large| Tables::lazy_free(garbage, Some(large))) {
             self.retired.swap_remove(at);
         }
         true
     }
 
-    /// Keys that clients watch; to be set anew when a life of the node begins.
+    /// Returns the watched keys, mutably. The caller must replace them when the node starts a new
+    /// incarnation.
     pub fn watches_mut(&mut self) -> &mut Watches {
         &mut self.watches
     }
 
-    /// The same, to look at.
+    /// Returns the watched keys.
     pub fn watches(&self) -> &Watches {
         &self.watches
     }
 
-    /// Adds a watcher of the key and tells the key's version; none if too many keys are watched.
+    /// Adds a watcher to the key and returns the key's version, or `None` if too many keys are
+    /// watched.
     pub fn watch(&mut self, table: TableIndex, hash: u64, key: &[u8]) -> Option<u64> {
         if self.watches.is_full() && self.watches.version(table, hash).is_none() {
             return None;
@@ -305,8 +311,8 @@ impl Tables {
         Some(self.watches.watch(table, hash, expired, self.now))
     }
 
-    /// Whether the key is what it was when its watcher was told `version`: not written to since,
-    /// and not expired at `now` unless it was so then.
+    /// Returns whether a watched key is unchanged since its watcher received `version`. The key
+    /// must not have been written, and must not have expired between then and `now`.
     pub fn is_unchanged(
         &self,
         (table, key): (TableIndex, &[u8]),
@@ -318,8 +324,8 @@ impl Tables {
             && !self.has_expired_unseen((table, key), now)
     }
 
-    /// Whether a watched key's item is there, and has expired by `now` without its watchers
-    /// knowing it.
+    /// Returns whether a watched key is still stored but has expired by `now`, and its version does
+    /// not yet reflect the expiry.
     pub(crate) fn has_expired_unseen(
         &self,
         (table, key): (TableIndex, &[u8]),
@@ -329,95 +335,98 @@ impl Tables {
         self.is_expired(table, hash, key, now) && !self.watches.knows_expired(table, hash)
     }
 
-    /// Whether the key's item is there, and it or something of it is expired at `now`.
+    /// Returns whether the key is stored, and the key or one of its hash fields is expired at
+    /// `now`.
     fn is_expired(&self, table: TableIndex, hash: u64, key: &[u8], now: Millis) -> bool {
         let Some(items) = self.table(table) else { return false };
         items.find(hash, key).is_some_and(|place| items.at(place).is_due(now))
     }
 
-    /// Clients that wait for something to come into a key; to be set anew when an office begins.
+    /// Returns the blocked clients, mutably. The caller must replace them when this replica becomes
+    /// leader.
     pub fn waiters_mut(&mut self) -> &mut Waiters {
         &mut self.waiters
     }
 
-    /// The same, to look at.
+    /// Returns the blocked clients.
     #[inline]
     pub fn waiters(&self) -> &Waiters {
         &self.waiters
     }
 
-    /// Tells clients that wait for keys which have come to hold something: `available` says how
-    /// many elements there are for what one wants.
-    pub fn serve_waiters(&mut self, available: impl Fn(&mut Tables, Stand<'_>) -> usize) {
+    /// Notifies the blocked clients whose keys may now have data. `available` returns the number of
+    /// elements that satisfy a client's request.
+    pub fn serve_waiters(&mut self, available: impl Fn(&mut Tables, WaitTarget<'_>) -> usize) {
         let now = self.now;
         let mut waiters = std::mem::take(&mut self.waiters);
         waiters.serve(now, |stand| available(self, stand));
         self.waiters = waiters;
     }
 
-    /// Notes that the key changes, for those who watch it or wait for it.
+    /// Records a change of the key for watchers, blocked clients and keyspace events.
     #[inline]
     pub fn touch(&mut self, table: TableIndex, hash: u64) {
         if !self.watches.is_empty() {
             self.watches.touch(table, hash);
         }
         self.waiters.touch(table, hash);
-        if let Some(news) = &mut self.news {
+        if let Some(news) = &mut self.events {
             news.touch(table, hash);
         }
     }
 
-    /// Notes what happens to keys from now on, or does no more.
-    pub fn hear(&mut self, heard: bool) {
-        if heard != self.is_heard() {
-            self.news = heard.then(Box::default);
+    /// Enables or disables the recording of keyspace events.
+    pub fn record_events(&mut self, enabled: bool) {
+        if enabled != self.is_recording_events() {
+            self.events = enabled.then(Box::default);
         }
     }
 
-    /// Whether it is noted what happens to keys.
+    /// Returns whether keyspace events are being recorded.
     #[inline]
-    pub fn is_heard(&self) -> bool {
-        self.news.is_some()
+    pub fn is_recording_events(&self) -> bool {
+        self.events.is_some()
     }
 
-    /// What is noted.
+    /// Returns the recorded keyspace events, if recording is enabled.
     #[inline]
-    pub fn news_mut(&mut self) -> Option<&mut KeyNews> {
-        self.news.as_deref_mut()
+    pub fn events_mut(&mut self) -> Option<&mut KeyEventLog> {
+        self.events.as_deref_mut()
     }
 
-    /// Whether the operation under way has changed a key, if that is noted.
+    /// Returns whether the latest operation changed the key. Always `false` while event recording
+    /// is disabled.
     pub fn has_touched(&self, table: TableIndex, hash: u64) -> bool {
-        self.news.as_ref().is_some_and(|news| news.has_touched(table, hash))
+        self.events.as_ref().is_some_and(|news| news.has_touched(table, hash))
     }
 
-    /// Whether anything is noted.
+    /// Returns whether any keyspace events are pending.
     #[inline]
-    pub fn has_news(&self) -> bool {
-        self.news.as_ref().is_some_and(|news| !news.is_empty())
+    pub fn has_events(&self) -> bool {
+        self.events.as_ref().is_some_and(|news| !news.is_empty())
     }
 
-    /// Whether the key is there, and not expired at `now`. Nothing is used, noted or removed.
+    /// Returns whether the key exists and is not expired at `now`. Has no side effects.
     pub fn has_key(&self, table: TableIndex, key: &[u8], now: Millis) -> bool {
         let Some(items) = self.table(table) else { return false };
         let place = items.find(self.hasher.hash(key), key);
         place.is_some_and(|place| !items.at(place).is_due(now) || has_live(items.at(place), now))
     }
 
-    /// Dice (64 bits) for what is only read: a replica throws its own.
-    pub fn throw(&mut self) -> u64 {
-        self.thrown += 1;
-        let moment = [self.thrown.to_le_bytes(), self.now.0.to_le_bytes()];
+    /// Returns 64 random bits for a read-only operation. The sequence differs between replicas.
+    pub fn random(&mut self) -> u64 {
+        self.random_counter += 1;
+        let moment = [self.random_counter.to_le_bytes(), self.now.0.to_le_bytes()];
         self.hasher.hash(moment.as_flattened())
     }
 
-    /// The hash that places the keys.
+    /// Returns the hasher for keys.
     #[inline]
     pub fn hasher(&self) -> KeyHasher {
         self.hasher
     }
 
-    /// Sets the moment and the access of the operation about to run.
+    /// Sets the timestamp and access mode for the next operation.
     #[inline]
     pub fn begin(&mut self, now: Millis, access: Access) {
         self.now = now;
@@ -425,7 +434,7 @@ impl Tables {
         self.access = access;
     }
 
-    /// The moment of the operation that runs.
+    /// Returns the timestamp of the current operation.
     #[inline]
     pub fn now(&self) -> Millis {
         self.now
@@ -436,16 +445,17 @@ impl Tables {
         self.tables[table.index()].as_deref()
     }
 
-    /// The key's table and place, if it is there and not expired; removes or notes it if it is.
+    /// Returns the table and position of the key if it exists and is not expired. A write removes
+    /// an expired key, and a read records it for removal.
     #[inline]
     fn live(
         &mut self,
         table: TableIndex,
         hash: u64,
         key: &[u8],
-    ) -> Option<(&mut Table, CellPlace)> {
+    ) -> Option<(&mut Table, CellPosition)> {
         let reads = u64::from(self.access == Access::Read);
-        let is_eventual = self.news.is_some() && self.rule(table).is_some();
+        let is_eventual = self.events.is_some() && self.rule(table).is_some();
         let found = self.tables[table.index()].as_deref_mut().and_then(|items| {
             let place = items.find(hash, key)?;
             Some((items, place))
@@ -456,7 +466,7 @@ impl Tables {
                 missed.insert((table, key.to_vec()));
             }
             if reads > 0
-                && let Some(news) = &mut self.news
+                && let Some(news) = &mut self.events
             {
                 news.miss(table, key);
             }
@@ -473,19 +483,20 @@ impl Tables {
                     self.watches.remove(table, hash);
                 } else {
                     self.expirations += 1;
-                    Tables::bury(&mut self.remains, items.remove(place).take_large());
+                    Tables::lazy_free(&mut self.garbage, items.remove(place).take_large());
                     self.watches.remove(table, hash);
                 }
                 self.waiters.touch(table, hash);
-                if let Some(news) = &mut self.news {
+                if let Some(news) = &mut self.events {
                     news.expire(table, key, !left, is_eventual);
                 }
                 left
             }
             Access::Read => {
-                note(&mut self.expired, table, key);
-                if let Some(news) = &mut self.news {
-                    // Who has a copy of it hears of that no later than this client.
+                record_expired(&mut self.expired, table, key);
+                if let Some(news) = &mut self.events {
+                    // Clients that cache the key must be invalidated no later than this client sees
+                    // the expiry.
                     news.see_expired(table, key);
                 }
                 has_live(items.at(place), self.now)
@@ -496,65 +507,66 @@ impl Tables {
         left.then_some((items, place))
     }
 
-    /// As [`Tables::live`], for those who change what they find.
+    /// Like [`Tables::live`], but asserts that the current operation may write.
     #[inline]
     fn live_mut(
         &mut self,
         table: TableIndex,
         hash: u64,
         key: &[u8],
-    ) -> Option<(&mut Table, CellPlace)> {
+    ) -> Option<(&mut Table, CellPosition)> {
         assert!(self.access == Access::Write, "an operation that reads does not write");
         self.live(table, hash, key)
     }
 
-    /// Puts an item whose key is not there.
+    /// Inserts an item. Its key must be absent.
     #[inline]
-    fn insert(&mut self, table: TableIndex, hash: u64, item: Item) -> (&mut Table, CellPlace) {
+    fn insert(&mut self, table: TableIndex, hash: u64, item: Item) -> (&mut Table, CellPosition) {
         let items = self.tables[table.index()].get_or_insert_default();
         let hasher = self.hasher;
         let place = items.insert(hash, item, |key| hasher.hash(key));
-        items.use_at(place, self.second);
+        items.set_last_access(place, self.second);
         (items, place)
     }
 
-    /// What the key holds. It is used now: the moment of the last use is the one thing that reads
-    /// change, each replica for itself.
+    /// Returns the key's item and updates its last-access time. This time is the only state that
+    /// reads change, so it differs between replicas.
     #[inline]
     pub fn get(&mut self, table: TableIndex, hash: u64, key: &[u8]) -> Option<ItemRef<'_>> {
         let second = self.second;
         let (items, place) = self.live(table, hash, key)?;
-        items.use_at(place, second);
+        items.set_last_access(place, second);
         Some(items.at(place))
     }
 
-    /// What the key holds, for those who look without using it.
+    /// Returns the key's item without updating its last-access time.
     #[inline]
     pub fn peek(&mut self, table: TableIndex, hash: u64, key: &[u8]) -> Option<ItemRef<'_>> {
         let (items, place) = self.live(table, hash, key)?;
         Some(items.at(place))
     }
 
-    /// How many bytes the key's value has, about as many if it is a collection, 0 if there is none: nothing is used, noted or removed.
+    /// Returns the size of the key's value in bytes, or 0 if the key is absent. The size of a
+    /// collection is approximate. Has no side effects.
     #[inline]
     pub fn value_bytes(&self, table: TableIndex, hash: u64, key: &[u8]) -> usize {
         let Some(items) = self.table(table) else { return 0 };
         items.find(hash, key).map_or(0, |place| items.at(place).value().bytes())
     }
 
-    /// The string that the key holds, expired or not; empty if there is none.
+    /// Returns the key's string even if it has expired, or an empty slice if the key is absent.
     pub fn content(&self, key: KeyRef<'_>) -> &[u8] {
         let items = self.table(key.table);
         let place = items.and_then(|items| Some((items, items.find(key.hash, key.name)?)));
         place.map_or(&[], |(items, place)| items.at(place).value().content())
     }
 
-    /// A key with its hash.
+    /// Hashes `name` and returns it as a [`KeyRef`].
     pub fn key<'k>(&self, table: TableIndex, name: &'k [u8]) -> KeyRef<'k> {
         KeyRef { table, hash: self.hasher.hash(name), name }
     }
 
-    /// How many elements the key's value has if it is a large collection; else 0.
+    /// Returns the number of elements if the key holds a large collection, and 0 otherwise.
     pub fn value_elements(&self, table: TableIndex, hash: u64, key: &[u8]) -> usize {
         let place = self.table(table).and_then(|items| Some((items, items.find(hash, key)?)));
         match place.map(|(items, place)| items.at(place).value()) {
@@ -563,56 +575,56 @@ impl Tables {
         }
     }
 
-    /// Sets the second in which the key was last used.
-    pub fn set_used(&mut self, table: TableIndex, hash: u64, key: &[u8], second: u32) {
+    /// Sets the key's last-access time, in seconds since the Unix epoch.
+    pub fn set_last_access(&mut self, table: TableIndex, hash: u64, key: &[u8], second: u32) {
         if let Some((items, place)) = self.live(table, hash, key) {
-            items.use_at(place, second);
+            items.set_last_access(place, second);
         }
     }
 
-    /// Exchanges two tables. A watched key changes if there is something under its name in either.
+    /// Swaps two tables. A watched key counts as changed if it exists in either table.
     pub fn swap(&mut self, one: TableIndex, other: TableIndex) {
         assert!(self.access == Access::Write, "an operation that reads does not write");
         for table in [one, other] {
-            // As in Redis, what is there in either has changed in both.
+            // As in Redis, a key that exists in either table changes in both.
             for hash in self.watches.watched(table) {
                 if one != other && (self.holds(one, hash) || self.holds(other, hash)) {
                     self.watches.touch(table, hash);
                 }
             }
             self.waiters.touch_all(table);
-            if let Some(news) = &mut self.news {
-                news.tell_all(table);
+            if let Some(news) = &mut self.events {
+                news.record_table_change(table);
             }
         }
         self.tables.swap(one.index(), other.index());
     }
 
-    /// Whether a table has an item whose key has this hash.
+    /// Returns whether the table has a key with this hash.
     fn holds(&self, table: TableIndex, hash: u64) -> bool {
         let is_it = |key: &[u8]| self.hasher.hash(key) == hash;
         self.table(table).is_some_and(|items| items.holds(hash, is_it))
     }
 
-    /// How many items were removed because their time had come.
+    /// Returns the number of items removed because they expired.
     #[inline]
     pub fn expirations(&self) -> u64 {
         self.expirations
     }
 
-    /// Keys that operations which only read have found.
+    /// Returns the number of keys that read-only operations found.
     #[inline]
     pub fn hits(&self) -> u64 {
         self.hits
     }
 
-    /// Keys that they looked for and did not find.
+    /// Returns the number of keys that read-only operations did not find.
     #[inline]
     pub fn misses(&self) -> u64 {
         self.misses
     }
 
-    /// Gives the key a value.
+    /// Sets the key to a string value.
     #[inline]
     pub fn put(
         &mut self,
@@ -637,17 +649,17 @@ impl Tables {
             Expires::Never | Expires::At(_) => fresh,
         };
         if items.overwrite(place, value, expires) {
-            items.use_at(place, second);
+            items.set_last_access(place, second);
             return;
         }
         let item = Item::new(key, value, expires);
         let mut old = items.edit(place, |old| std::mem::replace(old, item));
-        items.use_at(place, second);
-        Tables::bury(&mut self.remains, old.take_large());
+        items.set_last_access(place, second);
+        Tables::lazy_free(&mut self.garbage, old.take_large());
     }
 
-    /// Gives the key a string that is encoded so. It may have expired already: what is deleted in an eventual
-    /// table stays until the watermark covers it.
+    /// Sets the key to a string with the given encoding. The expiry may be in the past, because a
+    /// tombstone in an eventual table is stored until the watermark covers it.
     pub fn put_encoded(
         &mut self,
         key: KeyRef<'_>,
@@ -667,10 +679,10 @@ impl Tables {
             item.set(value, expires);
             item.set_encoding(encoding);
         });
-        items.use_at(place, second);
+        items.set_last_access(place, second);
     }
 
-    /// Gives the key a value of any type.
+    /// Sets the key to a value of any type.
     pub fn put_value(&mut self, key: KeyRef<'_>, value: ValueBuf, expires: Expires) {
         let KeyRef { table, hash, name } = key;
         self.put(table, hash, name, &[], expires);
@@ -683,14 +695,15 @@ impl Tables {
         }
     }
 
-    /// Says how the key's value is encoded, where it is not as it was given.
+    /// Overrides the default encoding of the key's value.
     pub fn set_encoding(&mut self, table: TableIndex, hash: u64, key: &[u8], encoding: Encoding) {
         if let Some((items, place)) = self.live_mut(table, hash, key) {
             items.edit(place, |item| item.set_encoding(encoding));
         }
     }
 
-    /// Appends to the key's value, made if absent; keeps the expiry; returns the new length.
+    /// Appends to the key's string and returns the new length. Creates the key if it is absent, and
+    /// preserves its expiry otherwise.
     pub fn append(&mut self, table: TableIndex, hash: u64, key: &[u8], suffix: &[u8]) -> usize {
         self.touch(table, hash);
         let Some((items, place)) = self.live_mut(table, hash, key) else {
@@ -700,8 +713,8 @@ impl Tables {
         items.edit(place, |item| item.append(suffix))
     }
 
-    /// The key's value, made if absent and cut or extended with zeros to `len` bytes, to be
-    /// written to; keeps the expiry.
+    /// Truncates or zero-extends the key's string to `len` bytes and returns it for writing.
+    /// Creates the key if it is absent, and preserves its expiry otherwise.
     pub fn value_mut(&mut self, table: TableIndex, hash: u64, key: &[u8], len: usize) -> &mut [u8] {
         self.touch(table, hash);
         let place = match self.live_mut(table, hash, key) {
@@ -717,7 +730,7 @@ impl Tables {
         }
     }
 
-    /// Replaces the key's expiry; false if the key is absent.
+    /// Replaces the key's expiry. Returns `false` if the key is absent.
     pub fn set_expiry(
         &mut self,
         table: TableIndex,
@@ -731,8 +744,8 @@ impl Tables {
         true
     }
 
-    /// Moves the key's expiry, if it has one, from the time of one clock to that of another: it is
-    /// as far from `to` as it was from `from`. That is no change.
+    /// Translates the key's expiry, if any, from one clock to another by shifting it by
+    /// `to - from`. This does not count as a change of the key.
     pub fn rebase(&mut self, table: TableIndex, key: &[u8], from: Millis, to: Millis) {
         let hash = self.hasher.hash(key);
         let Some(items) = self.tables[table.index()].as_deref_mut() else { return };
@@ -744,11 +757,11 @@ impl Tables {
         }
     }
 
-    /// Removes the key; false if it was absent.
+    /// Removes the key. Returns `false` if it was absent.
     pub fn remove(&mut self, table: TableIndex, hash: u64, key: &[u8]) -> bool {
         let Some((items, place)) = self.live_mut(table, hash, key) else { return false };
         let large = items.remove(place).take_large();
-        Tables::bury(&mut self.remains, large);
+        Tables::lazy_free(&mut self.garbage, large);
         self.touch(table, hash);
         true
     }
@@ -762,11 +775,11 @@ impl Tables {
             }
         }
         self.waiters.touch_all(table);
-        if let Some(news) = &mut self.news {
-            news.tell_all(table);
+        if let Some(news) = &mut self.events {
+            news.record_table_change(table);
         }
         let cleared = self.tables[table.index()].take();
-        let stays = |table: &Table| table.is_copied() || table.len() > CLEARED_ITEMS_MAX;
+        let stays = |table: &Table| table.has_active_copy() || table.len() > CLEARED_ITEMS_MAX;
         self.retired.extend(cleared.map(|table| *table).filter(stays));
     }
 
@@ -778,13 +791,14 @@ impl Tables {
         }
     }
 
-    /// How many items the table holds, those included that are expired and not removed yet.
+    /// Returns the number of items in the table, including expired items that have not been removed
+    /// yet.
     #[inline]
     pub fn len(&self, table: TableIndex) -> usize {
         self.table(table).map_or(0, Table::len)
     }
 
-    /// How many items the eventual tables hold, deleted keys included.
+    /// Returns the number of items in the eventual tables, including tombstones.
     pub fn eventual_len(&self) -> usize {
         TableIndex::all()
             .filter(|table| self.rule(*table).is_some())
@@ -792,51 +806,52 @@ impl Tables {
             .sum()
     }
 
-    /// How many of them have an expiry.
+    /// Returns the number of items in the table that have an expiry.
     #[inline]
     pub fn volatile(&self, table: TableIndex) -> usize {
         self.table(table).map_or(0, Table::volatile)
     }
 
-    /// The memory held by all tables: items as allocated, what finds them, and the keys that
-    /// clients watch or wait for.
+    /// Returns the memory usage in bytes: item allocations, hash table structures, watches, blocked
+    /// clients and data that has not been freed yet.
     pub fn bytes(&self) -> usize {
-        let remains: usize = self.remains.iter().map(|large| large.bytes()).sum();
-        self.held().map(Table::bytes).sum::<usize>()
+        let garbage: usize = self.garbage.iter().map(|large| large.bytes()).sum();
+        self.all_in_memory().map(Table::bytes).sum::<usize>()
             + self.watches.bytes()
             + self.waiters.bytes()
-            + remains
+            + garbage
     }
 
-    /// All tables in memory.
-    fn held(&self) -> impl Iterator<Item = &Table> {
+    /// Iterates over all tables in memory, including cleared ones.
+    fn all_in_memory(&self) -> impl Iterator<Item = &Table> {
         self.tables.iter().flatten().map(Box::as_ref).chain(&self.retired)
     }
 
-    /// Begins a snapshot of what the tables hold now. One that is under way is given up.
+    /// Starts a snapshot of the current contents, abandoning any snapshot in progress.
     pub fn begin_snapshot(&mut self) {
-        self.begin_copy(Purpose::Snapshot);
+        self.begin_copy(CopyPurpose::Snapshot);
     }
 
-    fn begin_copy(&mut self, purpose: Purpose) {
+    fn begin_copy(&mut self, purpose: CopyPurpose) {
         self.abandon_copy(purpose);
         for (index, table) in TableIndex::stored().zip(&mut self.tables) {
-            // A backup has the functions by themselves.
-            let is_wanted = index != TableIndex::CATALOG || !matches!(purpose, Purpose::Backup);
+            // A backup stores functions separately, so it skips the catalog.
+            let is_wanted = index != TableIndex::CATALOG || !matches!(purpose, CopyPurpose::Backup);
             if let Some(table) = table.as_mut().filter(|_| is_wanted) {
                 table.begin_copy(purpose, index);
             }
         }
     }
 
-    /// Appends some of the snapshot to `out`, as blocks of `quorate_partition::snapshot`; false once
-    /// it is complete. `budget` is the bytes to append, which are exceeded by no more than a part
-    /// of a table or a single large item.
+    /// Appends about `budget` bytes of the snapshot to `out`, as blocks of
+    /// `quorate_partition::snapshot`. Returns `false` once the snapshot is complete.
+    ///
+    /// The budget is exceeded by at most one table segment or one large item.
     pub fn snapshot_step(&mut self, out: &mut Vec<u8>, budget: usize) -> bool {
-        self.copy_some(Purpose::Snapshot, out, budget)
+        self.copy_some(CopyPurpose::Snapshot, out, budget)
     }
 
-    fn copy_some(&mut self, purpose: Purpose, out: &mut Vec<u8>, budget: usize) -> bool {
+    fn copy_some(&mut self, purpose: CopyPurpose, out: &mut Vec<u8>, budget: usize) -> bool {
         let hasher = self.hasher;
         let full = out.len().saturating_add(budget.max(1));
         let tables = self.tables.iter_mut().flatten().map(Box::as_mut);
@@ -844,32 +859,34 @@ impl Tables {
         tables.any(|table| table.copy_some(purpose, out, full, |key| hasher.hash(key)))
     }
 
-    /// Gives up the snapshot, if one is under way.
+    /// Abandons the snapshot in progress, if any.
     pub fn abandon_snapshot(&mut self) {
-        self.abandon_copy(Purpose::Snapshot);
+        self.abandon_copy(CopyPurpose::Snapshot);
     }
 
-    fn abandon_copy(&mut self, purpose: Purpose) {
+    fn abandon_copy(&mut self, purpose: CopyPurpose) {
         let tables = self.tables.iter_mut().flatten().map(Box::as_mut);
         tables.chain(&mut self.retired).for_each(|table| table.abandon_copy(purpose));
     }
 
-    /// Bytes that a snapshot has had to copy ahead of its steps: it falls behind the writes.
+    /// Returns the number of bytes that writes forced the snapshot to copy ahead of its steps. A
+    /// large value means that the snapshot is falling behind.
     pub fn snapshot_backlog(&self) -> usize {
-        self.held().map(|table| table.copied_ahead(Purpose::Snapshot)).sum()
+        self.all_in_memory().map(|table| table.copied_ahead(CopyPurpose::Snapshot)).sum()
     }
 
-    /// Makes room for so many items in a table that holds none.
+    /// Preallocates an empty table for `items` items.
     pub fn reserve(&mut self, table: TableIndex, items: usize) {
         assert!(self.len(table) == 0, "room is made before anything moves in");
         if items > 0 {
-            self.tables[table.index()] = Some(Box::new(Table::with_room(items)));
+            self.tables[table.index()] = Some(Box::new(Table::with_capacity(items)));
         }
     }
 
-    /// Puts an item as a snapshot holds it, expired or not; false if its key is there.
+    /// Inserts an item from a snapshot, even if it has expired. Returns `false` if the key already
+    /// exists.
     pub fn restore(&mut self, item: &PagedItem<'_>) -> bool {
-        let &PagedItem { table, key, value, expires, used } = item;
+        let &PagedItem { table, key, value, expires, last_access } = item;
         let hasher = self.hasher;
         let hash = hasher.hash(key);
         let items = self.tables[table.index()].get_or_insert_default();
@@ -878,19 +895,19 @@ impl Tables {
         }
         let item = Item::of(key, value.into(), expires);
         let place = items.insert(hash, item, |key| hasher.hash(key));
-        items.use_at(place, used);
+        items.set_last_access(place, last_access);
         true
     }
 
-    /// Visits all items of a table, expired ones too, in no order that means anything.
+    /// Visits all items of a table, including expired ones, in unspecified order.
     pub fn for_each(&self, table: TableIndex, visit: &mut dyn FnMut(ItemRef<'_>)) {
         if let Some(items) = self.table(table) {
             items.scan(0, usize::MAX, visit);
         }
     }
 
-    /// Visits all items of a table whose placing hashes begin with these bits.
-    pub fn beginning(
+    /// Visits all items of a table whose key hashes start with the `count`-bit prefix `bits`.
+    pub fn for_each_with_prefix(
         &self,
         table: TableIndex,
         bits: u64,
@@ -898,20 +915,20 @@ impl Tables {
         visit: &mut dyn FnMut(ItemRef<'_>),
     ) {
         let Some(items) = self.table(table) else { return };
-        items.beginning(bits, count, &mut |item| {
+        items.for_each_with_prefix(bits, count, &mut |item| {
             if self.hasher.hash(item.key()) >> (u64::BITS - count) == bits {
                 visit(item);
             }
         });
     }
 
-    /// Whether reads have found expired items since [`Tables::take_expired`].
+    /// Returns whether reads have found expired items since the last [`Tables::take_expired`].
     #[inline]
     pub fn has_expired(&self) -> bool {
         !self.expired.is_empty()
     }
 
-    /// The keys that reads have found expired, each once, in order.
+    /// Takes the expired keys that reads have found, sorted and without duplicates.
     pub fn take_expired(&mut self) -> Vec<(TableIndex, Vec<u8>)> {
         let mut expired = std::mem::take(&mut self.expired);
         expired.sort_unstable();
@@ -919,27 +936,29 @@ impl Tables {
         expired
     }
 
-    /// The keys that were looked for and not found since this was last asked. From the first time on
-    /// they are noted: for tables that hold a few keys of many.
+    /// Takes the keys that lookups did not find since the last call. The first call enables
+    /// recording. This is meant for tables that hold only a subset of the keys.
     pub fn take_missed(&mut self) -> BTreeSet<(TableIndex, Vec<u8>)> {
         self.missed.replace(BTreeSet::new()).unwrap_or_default()
     }
 
-    /// Forgets what earlier reads have found expired: [`Tables::take_expired`] tells of later ones.
+    /// Discards the expired keys recorded so far, so that [`Tables::take_expired`] returns only
+    /// those found later.
     #[inline]
     pub fn forget_expired(&mut self) {
         self.expired.clear();
     }
 
-    /// Whether the key is there, and it or something of it was expired at `then`.
+    /// Returns whether the key is stored, and the key or one of its hash fields was expired at
+    /// `then`.
     pub fn was_expired(&self, table: TableIndex, key: &[u8], then: Millis) -> bool {
         let Some(items) = self.table(table) else { return false };
         let place = items.find(self.hasher.hash(key), key);
         place.is_some_and(|place| items.at(place).is_due(then))
     }
 
-    /// Removes the key if it is expired at `now`, or some of the fields of its hash that are; whether
-    /// there was anything to remove.
+    /// Removes the key if it is expired at `now`, or else some of its expired hash fields. Returns
+    /// whether anything had expired.
     pub fn expire(&mut self, table: TableIndex, key: &[u8], now: Millis) -> bool {
         let hash = self.hasher.hash(key);
         let is_eventual = self.rule(table).is_some();
@@ -950,19 +969,20 @@ impl Tables {
             let is_gone = !expire_fields(items, place, now);
             if is_gone {
                 self.expirations += 1;
-                Tables::bury(&mut self.remains, items.remove(place).take_large());
+                Tables::lazy_free(&mut self.garbage, items.remove(place).take_large());
             }
             self.watches.remove(table, hash);
             self.waiters.touch(table, hash);
-            if let Some(news) = &mut self.news {
+            if let Some(news) = &mut self.events {
                 news.expire(table, key, is_gone, is_eventual);
             }
         }
         due
     }
 
-    /// How often a key is to be expired at `now` until nothing of it is, or a cycle has had enough: fields
-    /// of a large hash go in steps.
+    /// Returns how many calls to [`Tables::expire`] are needed to remove everything in the key that
+    /// is expired at `now`, up to the limit for one cycle. Only a large hash needs more than one
+    /// call.
     pub fn expiry_steps(&self, table: TableIndex, key: &[u8], now: Millis) -> usize {
         let place = self.table(table).and_then(|items| {
             let place = items.find(self.hasher.hash(key), key)?;
@@ -977,27 +997,27 @@ impl Tables {
         }
     }
 
-    /// The key's state as of [`Tables::begin`].
-    pub fn image(&mut self, table: TableIndex, key: &[u8]) -> KeyState {
+    /// Returns the key's state as of [`Tables::begin`].
+    pub fn key_state(&mut self, table: TableIndex, key: &[u8]) -> KeyState {
         let held = self.copy(self.key(table, key));
         KeyState { table, key: key.to_vec(), held, events: Vec::new() }
     }
 
-    /// A copy of what the key holds as of [`Tables::begin`].
+    /// Returns a copy of the key's value and expiry as of [`Tables::begin`].
     pub fn copy(&mut self, key: KeyRef<'_>) -> Option<HeldValue> {
         let item = self.peek(key.table, key.hash, key.name)?;
         Some(HeldValue { value: item.value().into(), expires: item.expires() })
     }
 
-    /// Gives the key the state of the image, whatever it was. It counts as changed, even by its own
-    /// image.
+    /// Overwrites a key with the given state. The key counts as changed even if the state is
+    /// identical.
     pub fn install(&mut self, image: KeyState) {
         let KeyState { table, key, held, events } = image;
         let hash = self.hasher.hash(&key);
         self.touch(table, hash);
-        if let Some(news) = &mut self.news {
+        if let Some(news) = &mut self.events {
             let events = if events.is_empty() { &[CHANGED.0][..] } else { &events };
-            events.iter().for_each(|event| news.tell(table, &key, EventCode(*event)));
+            events.iter().for_each(|event| news.record(table, &key, EventCode(*event)));
         }
         let held = held.map(|held| (held.value.unpacked(self.hasher), held.expires));
         let found = self.table(table).and_then(|items| items.find(hash, &key));
@@ -1024,17 +1044,17 @@ impl Tables {
                     }
                     large
                 });
-                items.use_at(place, self.second);
+                items.set_last_access(place, self.second);
                 large
             }
         };
-        Tables::bury(&mut self.remains, large);
+        Tables::lazy_free(&mut self.garbage, large);
     }
 
-    /// The hash that the key holds, empty if there is none.
+    /// Returns the Redis hash stored under the key, or an empty one if the key is absent.
     ///
     /// # Errors
-    /// When it holds something else.
+    /// Fails if the key holds another type.
     #[inline]
     pub fn hash(&mut self, key: KeyRef<'_>) -> Result<HashRef<'_>, WrongType> {
         let now = self.now;
@@ -1042,40 +1062,41 @@ impl Tables {
         item.map_or(Ok(HashRef::EMPTY), |item| HashRef::of(item.value(), now))
     }
 
-    /// The list that the key holds, empty if there is none.
+    /// Returns the key's list, or an empty list if the key is absent.
     ///
     /// # Errors
-    /// When it holds something else.
+    /// Fails if the key holds another type.
     #[inline]
     pub fn list(&mut self, key: KeyRef<'_>) -> Result<ListRef<'_>, WrongType> {
         let item = self.get(key.table, key.hash, key.name);
         item.map_or(Ok(ListRef::EMPTY), |item| ListRef::of(item.value()))
     }
 
-    /// The set that the key holds, empty if there is none.
+    /// Returns the key's set, or an empty set if the key is absent.
     ///
     /// # Errors
-    /// When it holds something else.
+    /// Fails if the key holds another type.
     #[inline]
     pub fn set(&mut self, key: KeyRef<'_>) -> Result<SetRef<'_>, WrongType> {
         let item = self.get(key.table, key.hash, key.name);
         item.map_or(Ok(SetRef::EMPTY), |item| SetRef::of(item.value()))
     }
 
-    /// The sorted set that the key holds, empty if there is none.
+    /// Returns the key's sorted set, or an empty one if the key is absent.
     ///
     /// # Errors
-    /// When it holds something else.
+    /// Fails if the key holds another type.
     #[inline]
     pub fn sorted_set(&mut self, key: KeyRef<'_>) -> Result<SortedSetRef<'_>, WrongType> {
         let item = self.get(key.table, key.hash, key.name);
         item.map_or(Ok(SortedSetRef::EMPTY), |item| SortedSetRef::of(item.value()))
     }
 
-    /// The stream that the key holds. One without entries is not the same as none.
+    /// Returns the key's stream, or `None` if the key is absent. Unlike other collections, a stream
+    /// can exist without entries.
     ///
     /// # Errors
-    /// When it holds something else.
+    /// Fails if the key holds another type.
     #[inline]
     pub fn stream(&mut self, key: KeyRef<'_>) -> Result<Option<&Stream>, WrongType> {
         match self.get(key.table, key.hash, key.name).map(|item| item.value()) {
@@ -1085,10 +1106,10 @@ impl Tables {
         }
     }
 
-    /// Edits the stream that the key holds, or makes one.
+    /// Edits the key's stream, creating it if necessary.
     ///
     /// # Errors
-    /// When the key holds something else.
+    /// Fails if the key holds another type.
     pub fn edit_stream<R>(
         &mut self,
         key: KeyRef<'_>,
@@ -1101,11 +1122,11 @@ impl Tables {
         })
     }
 
-    /// Edits the hash that the key holds, an empty one if there is none; one that is left without
-    /// fields goes.
+    /// Edits the key's hash, starting from an empty one if the key is absent. Removes the key if no
+    /// fields remain.
     ///
     /// # Errors
-    /// When the key holds something else.
+    /// Fails if the key holds another type.
     pub fn edit_hash<R>(
         &mut self,
         key: KeyRef<'_>,
@@ -1118,11 +1139,11 @@ impl Tables {
         })
     }
 
-    /// Edits the list that the key holds, an empty one if there is none; one that is left without
-    /// elements goes.
+    /// Edits the key's list, starting from an empty one if the key is absent. Removes the key if no
+    /// elements remain.
     ///
     /// # Errors
-    /// When the key holds something else.
+    /// Fails if the key holds another type.
     pub fn edit_list<R>(
         &mut self,
         key: KeyRef<'_>,
@@ -1135,11 +1156,11 @@ impl Tables {
         })
     }
 
-    /// Edits the set that the key holds, an empty one if there is none; one that is left without
-    /// members goes.
+    /// Edits the key's set, starting from an empty one if the key is absent. Removes the key if no
+    /// members remain.
     ///
     /// # Errors
-    /// When the key holds something else.
+    /// Fails if the key holds another type.
     pub fn edit_set<R>(
         &mut self,
         key: KeyRef<'_>,
@@ -1152,11 +1173,11 @@ impl Tables {
         })
     }
 
-    /// Edits the sorted set that the key holds, an empty one if there is none; one that is left without
-    /// members goes.
+    /// Edits the key's sorted set, starting from an empty one if the key is absent. Removes the key
+    /// if no members remain.
     ///
     /// # Errors
-    /// When the key holds something else.
+    /// Fails if the key holds another type.
     pub fn edit_sorted_set<R>(
         &mut self,
         key: KeyRef<'_>,
@@ -1169,12 +1190,12 @@ impl Tables {
         })
     }
 
-    /// Edits a collection of a type, whose small form `begins` so.
+    /// Edits a collection of type `wanted`. A new collection starts in the encoding `initial`.
     fn edit<R>(
         &mut self,
         key: KeyRef<'_>,
         wanted: ValueType,
-        begins: Encoding,
+        initial: Encoding,
         change: impl FnOnce(Draft<'_>) -> (Draft<'_>, R),
     ) -> Result<R, WrongType> {
         let KeyRef { table, hash, name } = key;
@@ -1183,7 +1204,7 @@ impl Tables {
         let mut packed = std::mem::take(&mut self.packed);
         packed.clear();
         let Some((items, place)) = self.live_mut(table, hash, name) else {
-            let (draft, result) = change(Draft::new(Form::Packed(begins, &mut packed), frame));
+            let (draft, result) = change(Draft::new(Form::Packed(initial, &mut packed), frame));
             if draft.changed && !draft.is_empty() {
                 let item = match draft.form {
                     Form::Grown(large) => Item::of(name, ValueBuf::Large(large), None),
@@ -1202,9 +1223,9 @@ impl Tables {
         };
         let found = items.at(place);
         expect(found.encoding(), wanted)?;
-        items.use_at(place, second);
+        items.set_last_access(place, second);
         let (changed, is_empty, result);
-        let mut remains = Vec::new();
+        let mut garbage = Vec::new();
         match items.at(place).value() {
             Value::Encoded(encoding, content) => {
                 packed.extend_from_slice(content);
@@ -1219,21 +1240,21 @@ impl Tables {
                 }
             }
             Value::Large(_) => {
-                (changed, is_empty, remains, result) = items.edit(place, |item| {
+                (changed, is_empty, garbage, result) = items.edit(place, |item| {
                     let Some(large) = item.large_mut() else {
                         unreachable!("the collection was just seen to be large")
                     };
                     let (draft, made) = change(Draft::new(Form::Large(large), frame));
-                    (draft.changed, draft.is_empty(), draft.remains, made)
+                    (draft.changed, draft.is_empty(), draft.garbage, made)
                 });
             }
         }
         if changed && is_empty {
             let large = items.remove(place).take_large();
-            Tables::bury(&mut self.remains, large);
+            Tables::lazy_free(&mut self.garbage, large);
         }
-        for large in remains {
-            Tables::bury(&mut self.remains, Some(large));
+        for large in garbage {
+            Tables::lazy_free(&mut self.garbage, Some(large));
         }
         if changed {
             self.touch(table, hash);
@@ -1242,7 +1263,7 @@ impl Tables {
         Ok(result)
     }
 
-    /// Keeps the buffer of small collections, unless it became long.
+    /// Retains the edit buffer for reuse, unless it has grown too large.
     #[inline]
     fn keep_packed(&mut self, packed: Vec<u8>) {
         if packed.capacity() <= PACKED_BYTES_KEPT {
@@ -1250,7 +1271,7 @@ impl Tables {
         }
     }
 
-    /// Prefetches where a search for the hash begins.
+    /// Prefetches the cell at which a lookup of `hash` starts.
     #[inline]
     pub fn prefetch_slot(&self, table: TableIndex, hash: u64) {
         if let Some(items) = self.table(table) {
@@ -1258,8 +1279,8 @@ impl Tables {
         }
     }
 
-    /// Prefetches the item that the hash most likely stands for; best some keys after
-    /// [`Tables::prefetch_slot`].
+    /// Prefetches the item that most likely matches `hash`. Call it a few keys after
+    /// [`Tables::prefetch_slot`], so that the cell has arrived in the cache.
     #[inline]
     pub fn prefetch_item(&self, table: TableIndex, hash: u64) {
         if let Some(items) = self.table(table) {
@@ -1267,7 +1288,7 @@ impl Tables {
         }
     }
 
-    /// Prefetches the collection that the item holds, after [`Tables::prefetch_item`].
+    /// Prefetches the item's collection. Call it after [`Tables::prefetch_item`].
     #[inline]
     pub fn prefetch_value(&self, table: TableIndex, hash: u64) {
         if let Some(items) = self.table(table) {
@@ -1275,13 +1296,13 @@ impl Tables {
         }
     }
 
-    /// Visits items from `cursor` (0 = start) until at least `budget` cells were examined; returns
-    /// the next cursor, 0 at the end. What is there throughout a whole scan is visited at least
-    /// once, whatever grows or shrinks meanwhile. Expired items are passed over.
+    /// Visits unexpired items from `cursor` until at least `budget` cells have been examined.
+    /// Returns the next cursor. A cursor of 0 marks both the start and the end.
     ///
-    /// A cursor is less than 2 to the power of [`crate::table::CURSOR_BITS`], and means
-    /// the same on every replica. Any number will do: one that was never returned starts
-    /// somewhere.
+    /// An item that exists throughout a scan is visited at least once, even if the table is
+    /// resized. Cursors have at most [`crate::table::CURSOR_BITS`] bits and are valid on every
+    /// replica. Any number is accepted as a cursor: one that was never returned starts at an
+    /// arbitrary position.
     pub fn scan(
         &self,
         table: TableIndex,
@@ -1297,14 +1318,13 @@ impl Tables {
         })
     }
 
-    /// Some item that is not expired, chosen by `dice` (64 random bits), each about as likely as
-    /// the others.
-    pub fn pick(&self, table: TableIndex, dice: u64) -> Option<ItemRef<'_>> {
-        self.table(table)?.pick(dice, |item| !item.is_expired(self.now))
+    /// Returns an unexpired item, selected roughly uniformly by the 64 random bits in `random`.
+    pub fn pick(&self, table: TableIndex, random: u64) -> Option<ItemRef<'_>> {
+        self.table(table)?.pick(random, |item| !item.is_expired(self.now))
     }
 
-    /// As [`Tables::scan`], but notes what is expired for [`Tables::take_expired`]: a step of
-    /// active expiry.
+    /// Runs one step of active expiry: scans like [`Tables::scan`] and records the expired keys for
+    /// [`Tables::take_expired`].
     pub fn sweep(&mut self, table: TableIndex, cursor: u64, budget: usize) -> u64 {
         let Some(items) = self.tables[table.index()].as_deref() else { return 0 };
         if items.volatile() == 0 {
@@ -1312,15 +1332,16 @@ impl Tables {
         }
         items.scan(cursor, budget, &mut |item| {
             if item.is_due(self.now) {
-                note(&mut self.expired, table, item.key());
+                record_expired(&mut self.expired, table, item.key());
             }
         })
     }
 }
 
-/// Removes some expired fields of a hash. False: the item itself is expired, or nothing of it is left.
+/// Removes some expired fields of a hash. Returns `false` if the key itself has expired or has no
+/// live fields.
 #[cold]
-fn expire_fields(items: &mut Table, place: CellPlace, now: Millis) -> bool {
+fn expire_fields(items: &mut Table, place: CellPosition, now: Millis) -> bool {
     if items.at(place).is_expired(now) {
         return false;
     }
@@ -1331,7 +1352,7 @@ fn expire_fields(items: &mut Table, place: CellPlace, now: Millis) -> bool {
     })
 }
 
-/// Whether an item of which something is expired has anything else.
+/// Returns whether an item with expired content is a hash that still has live fields.
 #[cold]
 fn has_live(item: ItemRef<'_>, now: Millis) -> bool {
     match item.value() {
@@ -1340,9 +1361,9 @@ fn has_live(item: ItemRef<'_>, now: Millis) -> bool {
     }
 }
 
-/// Notes an expired key if there is room.
+/// Records an expired key, unless the list is full.
 #[cold]
-fn note(expired: &mut Vec<(TableIndex, Vec<u8>)>, table: TableIndex, key: &[u8]) {
+fn record_expired(expired: &mut Vec<(TableIndex, Vec<u8>)>, table: TableIndex, key: &[u8]) {
     if expired.len() < EXPIRED_NOTED_MAX {
         expired.push((table, key.to_vec()));
     }

@@ -1,12 +1,13 @@
-//! What a key holds: the types of values, and how each is encoded.
+//! The types of values and their encodings.
 //!
-//! A value has a **type**, which clients see (`TYPE`), and an **encoding**, the form it has in memory.
-//! One number says both ([`Encoding`]). It stands in the header of an item, and before the value
-//! wherever one is written down: in a page, in an intent, between nodes. So a value that travels is
-//! the same value where it arrives, `OBJECT ENCODING` included.
+//! A value has a **type**, which clients see through `TYPE`, and an **encoding**, which is its
+//! representation in memory. One number, the [`Encoding`], identifies both. It is stored in the
+//! item header and precedes the value wherever it is serialised: in pages, in intents and between
+//! nodes. A transferred value therefore keeps its `OBJECT ENCODING`.
 //!
-//! What follows the number is the value's **content**. That of a string is its bytes, that of a small
-//! collection its [packed] form. A [`Large`] collection lies outside its item, and travels in pieces.
+//! The number is followed by the value's **content**: the bytes of a string, or the [packed] form
+//! of a small collection. A [`Large`] collection is stored outside its item and is serialised in
+//! pieces.
 
 use crate::eventual::record::Record;
 use crate::large::Large;
@@ -18,22 +19,22 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 /// The type of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueType {
-    /// Bytes.
+    /// A byte string.
     String,
-    /// Elements in the order in which they were put there.
+    /// A sequence of elements.
     List,
-    /// Members, each there once.
+    /// A set of unique members.
     Set,
-    /// Members by score.
+    /// Unique members ordered by score.
     SortedSet,
-    /// Fields with values.
+    /// A map from fields to values.
     Hash,
-    /// Entries by id, and groups that consume them.
+    /// Entries ordered by id, with consumer groups.
     Stream,
 }
 
 impl ValueType {
-    /// All of them.
+    /// All types.
     pub const ALL: [ValueType; 6] = [
         ValueType::String,
         ValueType::List,
@@ -43,7 +44,7 @@ impl ValueType {
         ValueType::Stream,
     ];
 
-    /// Redis's name for it.
+    /// Returns the name that Redis uses for the type.
     pub fn name(self) -> &'static str {
         match self {
             ValueType::String => "string",
@@ -56,20 +57,22 @@ impl ValueType {
     }
 }
 
-/// The type of a value and its encoding, as a number of five bits that is never given another
-/// meaning.
+/// The type and encoding of a value, as a five-bit number. The numbers are persisted and must never
+/// be reassigned.
 ///
-/// Redis keeps strings in different ways according to how they came to be, and tells which. Here it
-/// is kept for the sake of that answer: `Plain`, `Float` and `Raw` are the same bytes in memory.
+/// Redis encodes a string differently depending on how it was created, and reports this in
+/// `OBJECT ENCODING`. `Plain`, `Float` and `Raw` exist only to reproduce that reply. Their bytes in
+/// memory are the same.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Encoding {
-    /// A string that was given as a whole: what it looks like is all there is to tell.
+    /// A string that was set as a whole. The reported encoding depends only on its content.
     #[default]
     Plain = 0,
-    /// A string that was formatted from a float: not looked at for an integer, even if it reads as
+    /// A string formatted from a float. It is never reported as an integer, even if it parses as
     /// one.
     Float = 1,
-    /// A string that was changed in place, or made by a command on bits: it has room to grow.
+    /// A string that was modified in place or created by a bit command. Redis stores these with
+    /// spare capacity.
     Raw = 2,
     /// A small hash: [`Packed`] pairs.
     PackedHash = 3,
@@ -91,17 +94,17 @@ pub enum Encoding {
     SortedSet = 11,
     /// A stream of any size.
     Stream = 12,
-    /// What an eventual table holds of a key: values that were written at the same time.
+    /// The record of a key in an eventual table, whose siblings are concurrently written values.
     Siblings = 13,
-    /// The same, as pieces of one value.
+    /// The record of a key in an eventual table, whose siblings are the pieces of one CRDT value.
     Pieces = 14,
 }
 
-/// Bits of an encoding's number.
+/// The width of an encoding number in bits.
 pub(crate) const ENCODING_BITS: u32 = 5;
 
 impl Encoding {
-    /// All of them, by number.
+    /// All encodings, indexed by number.
     pub const ALL: [Encoding; 15] = [
         Encoding::Plain,
         Encoding::Float,
@@ -120,19 +123,19 @@ impl Encoding {
         Encoding::Pieces,
     ];
 
-    /// Its number.
+    /// Returns the encoding's number.
     #[inline]
     pub fn number(self) -> u8 {
         self as u8
     }
 
-    /// The encoding with this number, if there is one.
+    /// Returns the encoding with this number, or `None` if the number is unknown.
     #[inline]
     pub fn from_number(number: u8) -> Option<Encoding> {
         Encoding::ALL.get(usize::from(number)).copied()
     }
 
-    /// The type of the values that are encoded so.
+    /// Returns the type of the values that use this encoding.
     pub fn value_type(self) -> ValueType {
         match self {
             Encoding::Plain
@@ -148,13 +151,13 @@ impl Encoding {
         }
     }
 
-    /// Whether it is a string's.
+    /// Returns whether this is `Plain`, `Float` or `Raw`.
     #[inline]
     pub fn is_string(self) -> bool {
         self.number() <= Encoding::Raw.number()
     }
 
-    /// Whether the value is a [`Large`] collection, to which its item points.
+    /// Returns whether the value is a [`Large`] collection, which is stored outside its item.
     #[inline]
     pub fn is_large(self) -> bool {
         match self {
@@ -176,11 +179,11 @@ impl Encoding {
         }
     }
 
-    /// Says whether these bytes are the content of a value that is encoded so; of a large collection,
-    /// whether they are what [`Large::write_whole`] writes.
+    /// Validates `content` for this encoding. The content of a large collection must be the output
+    /// of [`Large::write_whole`].
     ///
     /// # Errors
-    /// What is wrong with them.
+    /// Returns a description of the defect.
     pub fn check(self, content: &[u8]) -> Result<(), &'static str> {
         match self {
             Encoding::Plain | Encoding::Float | Encoding::Raw => Ok(()),
@@ -206,21 +209,21 @@ impl Encoding {
 
 const _: () = assert!(Encoding::ALL.len() <= 1 << ENCODING_BITS);
 
-/// The operation is on a value of another type.
+/// The error for an operation on a value of the wrong type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WrongType;
 
-/// A borrowed value, as it is kept.
+/// A borrowed value in its stored representation.
 #[derive(Clone, Copy, Debug)]
 pub enum Value<'a> {
-    /// A string or a small collection: its encoding, and its content.
+    /// The encoding and content of a string or a packed collection.
     Encoded(Encoding, &'a [u8]),
     /// A large collection.
     Large(&'a Large),
 }
 
 impl<'a> Value<'a> {
-    /// Its type and encoding.
+    /// Returns the value's encoding.
     pub fn encoding(self) -> Encoding {
         match self {
             Value::Encoded(encoding, _) => encoding,
@@ -228,7 +231,8 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// The content of a string or a small collection; nothing of a large one.
+    /// Returns the content of a string or packed collection, or an empty slice for a large
+    /// collection.
     pub fn content(self) -> &'a [u8] {
         match self {
             Value::Encoded(_, content) => content,
@@ -236,7 +240,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// About how many bytes it has.
+    /// Returns the approximate size in bytes.
     pub fn bytes(self) -> usize {
         match self {
             Value::Encoded(_, content) => content.len(),
@@ -244,8 +248,9 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Appends what equal values have alike, whatever form they are in: the type, a string's encoding and
-    /// bytes, and a digest of a collection's elements.
+    /// Appends a canonical description for comparing values. A string contributes its encoding and
+    /// bytes. A collection contributes its type and a digest of its elements, so packed and large
+    /// forms compare equal.
     pub fn describe(self, hasher: KeyHasher, out: &mut Vec<u8>) {
         let encoding = self.encoding();
         if let Value::Encoded(
@@ -262,12 +267,13 @@ impl<'a> Value<'a> {
         }
         out.extend_from_slice(encoding.value_type().name().as_bytes());
         let mut digest: u64 = 0;
-        self.show_elements(&mut |element| digest = digest.wrapping_add(hasher.hash(element)));
+        self.for_each_element(&mut |element| digest = digest.wrapping_add(hasher.hash(element)));
         out.extend_from_slice(&digest.to_le_bytes());
     }
 
-    /// Shows each element of a collection once, as bytes of its own: the same in every form of it.
-    fn show_elements(self, show: &mut dyn FnMut(&[u8])) {
+    /// Passes each element of a collection to `show`, in a byte form that is independent of the
+    /// collection's encoding.
+    fn for_each_element(self, show: &mut dyn FnMut(&[u8])) {
         let pair =
             |one: &[u8], other: &[u8]| [&(one.len() as u32).to_le_bytes(), one, other].concat();
         let placed = |index: usize, element: Element<'_>| {
@@ -311,10 +317,10 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// A string's bytes.
+    /// Returns the bytes of a string.
     ///
     /// # Errors
-    /// When it is no string.
+    /// Fails if the value is not a string.
     #[inline]
     pub fn string(self) -> Result<&'a [u8], WrongType> {
         match self {
@@ -324,12 +330,12 @@ impl<'a> Value<'a> {
     }
 }
 
-/// An owned value on its way. A large collection shares its blocks with the one that it was taken of,
-/// so nothing is copied until it is written down.
+/// An owned value, used to move values between tables and nodes. A large collection shares its
+/// blocks with the original, so nothing is copied until it is serialised.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ValueBuf {
-    /// A string or a small collection: its encoding, and its content. Or a large collection as it was
-    /// written down elsewhere.
+    /// The encoding and content of a string, a packed collection, or a large collection that is
+    /// still serialised.
     Encoded(Encoding, Vec<u8>),
     /// A large collection.
     Large(Box<Large>),
@@ -353,15 +359,17 @@ impl From<Value<'_>> for ValueBuf {
 }
 
 impl ValueBuf {
-    /// A string that is given as a whole.
+    /// Creates a plain string value.
     pub fn string(bytes: impl Into<Vec<u8>>) -> ValueBuf {
         ValueBuf::Encoded(Encoding::Plain, bytes.into())
     }
 
-    /// The same value with a large collection unpacked, if it came written down.
+    /// Decodes the value if it is a serialised large collection, and otherwise returns it
+    /// unchanged.
     ///
     /// # Panics
-    /// When it is damaged: what comes from elsewhere is checked as it is read.
+    /// Panics if the content is corrupt. External values are validated during deserialisation, so
+    /// this indicates a bug.
     pub fn unpacked(self, hasher: KeyHasher) -> ValueBuf {
         match self {
             ValueBuf::Encoded(encoding, content) if encoding.is_large() => {
@@ -373,12 +381,12 @@ impl ValueBuf {
         }
     }
 
-    /// About how many bytes it has.
+    /// Returns the approximate size in bytes.
     pub fn bytes(&self) -> usize {
         self.borrow().bytes()
     }
 
-    /// The value, borrowed.
+    /// Borrows the value.
     pub fn borrow(&self) -> Value<'_> {
         match self {
             ValueBuf::Encoded(encoding, content) => Value::Encoded(*encoding, content),
@@ -414,7 +422,7 @@ impl<'de> Deserialize<'de> for ValueBuf {
 
 #[cfg(test)]
 impl ValueBuf {
-    /// The same, to be changed.
+    /// Returns the content of an encoded value, mutably.
     pub(crate) fn content_mut(&mut self) -> &mut Vec<u8> {
         match self {
             ValueBuf::Encoded(_, content) => content,
@@ -429,7 +437,7 @@ mod tests {
     use crate::packed::PackedMut;
 
     #[test]
-    fn a_number_stands_for_one_encoding() {
+    fn encoding_numbers_round_trip() {
         for (number, encoding) in (0..).zip(Encoding::ALL) {
             assert_eq!(encoding.number(), number);
             assert_eq!(Encoding::from_number(number), Some(encoding));
@@ -437,8 +445,8 @@ mod tests {
         assert_eq!(Encoding::from_number(Encoding::ALL.len() as u8), None);
     }
 
-    /// A small collection and a large one of the same elements are described alike: replicas may keep
-    /// them in different forms.
+    /// Packed and large collections with the same elements have the same description, because
+    /// replicas may store a collection in different forms.
     #[test]
     fn a_collection_is_described_by_its_elements() {
         let hasher = KeyHasher::new(5);
@@ -493,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_arrives_as_it_was_sent() {
+    fn value_serialisation_round_trips() {
         for encoding in Encoding::ALL.into_iter().filter(|encoding| encoding.is_string()) {
             let sent = ValueBuf::Encoded(encoding, b"12".to_vec());
             let bytes = rmp_serde::to_vec(&sent).unwrap();

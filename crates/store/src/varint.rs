@@ -1,15 +1,15 @@
-//! Numbers of as few bytes as they need, seven bits in each, the lowest first.
+//! Variable-length integers (LEB128): seven bits per byte, least significant bits first.
 
-/// The most bytes of a number.
+/// The maximum encoded size of a `u64`, in bytes.
 const BYTES_MAX: usize = 10;
 
-/// How many bytes a number takes.
+/// Returns the encoded size of `number` in bytes.
 #[inline]
 pub(crate) fn varint_len(number: u64) -> usize {
     (u64::BITS - (number | 1).leading_zeros()).div_ceil(7) as usize
 }
 
-/// Writes a number.
+/// Appends `number` as a varint.
 #[inline]
 pub fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
@@ -19,7 +19,8 @@ pub fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Takes a number from the front, unless it is cut off, longer than needed or too large.
+/// Consumes a varint from the front of `bytes`. Returns `None` if it is truncated, overlong or too
+/// large for a `u64`.
 #[inline]
 pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let (&first, rest) = bytes.split_first()?;
@@ -46,13 +47,13 @@ fn take_long(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// Writes bytes behind their length.
+/// Appends `bytes`, prefixed with their length.
 pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
-/// Takes bytes and their length from the front.
+/// Consumes a length-prefixed byte string from the front of `bytes`.
 #[inline]
 pub fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = usize::try_from(take_varint(bytes)?).ok()?;
@@ -66,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_has_one_form() {
+    fn only_canonical_varints_decode() {
         for number in [0, 1, 127, 128, 16_383, 16_384, u64::from(u32::MAX), u64::MAX - 1, u64::MAX]
         {
             let mut bytes = Vec::new();
@@ -83,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_end_where_they_say() {
+    fn length_prefixed_bytes_round_trip() {
         let mut out = Vec::new();
         put_bytes(&mut out, b"abc");
         assert_eq!(take_bytes(&mut &out[..]), Some(&b"abc"[..]));

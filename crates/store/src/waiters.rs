@@ -1,30 +1,32 @@
-//! Clients that wait for something to come into a key, in the order in which they came.
+//! The FIFO queues of clients that are blocked on keys, as in `BLPOP` or `XREAD BLOCK`.
 //!
-//! A leader keeps them for the keys of its partition. A client is known by its [`Waiter`]; what it
-//! waits for is said in bytes that only the commands understand (a *want*), and those who want the
-//! same of a key stand in one queue.
+//! A leader keeps the queues for its partition. A [`Waiter`] identifies a client. Its *want* is a
+//! byte string that describes the awaited data and is opaque to this module. Clients with the same
+//! key and want share a queue.
 //!
-//! Once a key has changed ([`Waiters::touch`]), [`Waiters::serve`] asks how many could be served and
-//! *tells* the one who is next. That one comes and takes its turn ([`Waiters::take`]) with the same
-//! batch that pops, so the next one may be told at once if there is more than those before it take:
-//! elements are given in the order of the queue, and an element wakes one client. Where all can be
-//! served by the same thing ([`ALL`], those who read a stream), all are told.
+//! After a key changes ([`Waiters::touch`]), [`Waiters::serve`] checks how many elements are
+//! available and notifies the next client. That client claims its turn ([`Waiters::take`]) in the
+//! same batch that pops. If more elements are available than have been claimed, the following
+//! client is notified immediately. Elements are thus handed out in queue order, and each wakes one
+//! client. If the same data satisfies everyone ([`ALL`], as for stream readers), all clients are
+//! notified.
 //!
 //! ```text
-//!  wait ──▶ Waits ── serve ──▶ Told ── take ──▶ Takes ── leave ──▶
-//!             ▲                 │ [`TOLD_MAX_MS`]  │ [`TAKES_MAX_MS`]
-//!             └── wait, again ──┴──────────────────┴─▶ forgotten
+//!  wait ──▶ waiting ── serve ──▶ notified ── take ──▶ claiming ── leave ──▶
+//!              ▲                    │ 1 s timeout        │ 10 s timeout
+//!              └──── wait again ────┴────────────────────┴─▶ dropped
 //! ```
 //!
-//! A client that found nothing waits again and keeps its *place*, a number that the leader gave it;
-//! so does one that comes to a new leader. One that was told and does not come is forgotten after a
-//! while, so the queue never waits for it. If it lives after all, it comes and waits again.
+//! The leader assigns each client a *place*, which is its position in the queue order. A client
+//! keeps its place when it finds nothing and waits again, and when it reconnects to a new leader. A
+//! notified client that does not respond is dropped after a timeout, so it cannot stall the queue.
+//! If it is still alive, it registers again.
 //!
 //! A client that joins the queue of a non-empty key without getting the turn is *behind*
 //! ([`Waiters::note_behind`]). It cannot move on to its next key yet, so it is also notified if the
 //! clients ahead of it empty the key.
 //!
-//! All of this is a leader's memory: nothing in a log or a snapshot depends on it.
+//! This state exists only in the leader's memory. Neither the log nor snapshots depend on it.
 
 use quorate_base::ids::{Millis, NodeId, TableIndex};
 use serde::{Deserialize, Serialize};
@@ -32,39 +34,43 @@ use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// How long a queue waits for a client that was told: long against the way to another node and back.
-pub(crate) const TOLD_MAX_MS: u64 = 1_000;
+/// The time in milliseconds for a notified client to claim its turn. It is much longer than a round
+/// trip between nodes.
+pub(crate) const NOTIFY_TIMEOUT_MS: u64 = 1_000;
 
-/// The same for one whose turn has begun. Its operation may wait for a lock.
-pub(crate) const TAKES_MAX_MS: u64 = 10_000;
-const _: () = assert!(TOLD_MAX_MS < TAKES_MAX_MS);
+/// The time in milliseconds for a client to finish its turn. It is longer, because the pop may wait
+/// for a lock.
+pub(crate) const CLAIM_TIMEOUT_MS: u64 = 10_000;
+const _: () = assert!(NOTIFY_TIMEOUT_MS < CLAIM_TIMEOUT_MS);
 
-/// For how long a new leader tells nobody: so long those who waited at the one before it have to come
-/// back to their places. Long against the way to any node, short against an election.
-pub(crate) const GATHER_MS: u64 = 200;
+/// The grace period in milliseconds during which a new leader sends no notifications, so that the
+/// previous leader's clients can re-register at their places. It is long compared with network
+/// latency and short compared with an election.
+pub(crate) const GRACE_PERIOD_MS: u64 = 200;
 
-/// Clients that can wait at a time in a partition, each counted once a key.
+/// The maximum number of waiters per partition. A client counts once for each of its keys.
 pub(crate) const WAITERS_MAX: usize = 1 << 18;
 
-/// So many can be served: as many as there are.
+/// The availability that means that all waiting clients can be served.
 pub const ALL: usize = usize::MAX;
 
-/// Memory of one that waits: its entry, and its part of the map's nodes.
+/// The estimated memory per waiter in bytes, including its share of the map's nodes.
 const WAITER_BYTES: usize = 64;
 
-/// A client that waits for a key, as a leader tells it.
+/// The identity of a client that is blocked on a key, which the leader uses to address
+/// notifications.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Waiter {
-    /// The node that it is connected to.
+    /// The node that the client is connected to.
     pub node: NodeId,
-    /// On which of that node's arbiters.
-    pub arbiter: u16,
-    /// Which of that node's clients.
+    /// The worker thread on that node.
+    pub worker: u16,
+    /// The client's id on that node.
     pub client: u64,
-    /// Which of the client's commands.
+    /// The number of the client's blocking command.
     pub call: u32,
-    /// Which of the command's keys, below 32,768. Notifications use the top bit: see
-    /// [`Waiter::is_drained`].
+    /// The index of the key among the command's keys, below 32,768. Notifications use the top bit:
+    /// see [`Waiter::is_drained`].
     pub key: u16,
 }
 
@@ -83,46 +89,47 @@ impl Waiter {
     }
 }
 
-/// Where it stands: the key, what it wants of it, and its place if it has one.
+/// The queue that a client waits in, given by key and want, and the client's place in it.
 #[derive(Clone, Copy, Debug)]
-pub struct Stand<'a> {
+pub struct WaitTarget<'a> {
     /// The key's table.
     pub table: TableIndex,
-    /// The key's placing hash.
+    /// The key's hash.
     pub hash: u64,
     /// The key.
     pub key: &'a [u8],
-    /// What is wanted, as the commands say it.
+    /// The awaited data, in an encoding that the command layer defines.
     pub want: &'a [u8],
-    /// A number that the leader, or one before it, gave; 0 for none.
+    /// The place that this or an earlier leader assigned, or 0 if none has been assigned.
     pub place: u64,
 }
 
-/// The clients that wait in one partition.
+/// The blocked clients of one partition.
 #[derive(Debug, Default)]
 pub struct Waiters {
     keys: BTreeMap<(TableIndex, u64), AwaitedKeys>,
-    /// How many wait, and what they take in bytes.
+    /// The number of waiters. `bytes` is the memory usage of their queues.
     count: usize,
     bytes: usize,
-    /// The last place that was given.
+    /// The most recently assigned place.
     last: u64,
-    /// Keys that may have come to hold something since [`Waiters::serve`].
-    stirred: Vec<(TableIndex, u64)>,
-    /// Those who are to be told.
-    told: Vec<Waiter>,
-    /// Until when those who were told have to come, and those who take their turn to leave.
-    told_until: VecDeque<Deadline>,
-    takes_until: VecDeque<Deadline>,
-    /// Nodes that do not answer: their clients are passed over.
-    away: BTreeSet<NodeId>,
-    /// Until when those who waited at the leader before this one may still be coming back.
-    gathers_until: Option<Millis>,
-    /// Keys that may have come to hold something meanwhile.
-    stirred_early: Vec<(TableIndex, u64)>,
+    /// The keys that the next [`Waiters::serve`] must check.
+    dirty: Vec<(TableIndex, u64)>,
+    /// The notifications that have not been sent yet.
+    notifications: Vec<Waiter>,
+    /// The deadlines for notified clients to claim their turn. The next field has the deadlines for
+    /// finishing a turn.
+    notify_deadlines: VecDeque<Deadline>,
+    claim_deadlines: VecDeque<Deadline>,
+    /// The nodes that are suspected to have failed. Their clients are skipped.
+    suspected_nodes: BTreeSet<NodeId>,
+    /// The end of a new leader's grace period.
+    grace_until: Option<Millis>,
+    /// The keys that changed during the grace period and must be checked after it.
+    dirty_during_grace: Vec<(TableIndex, u64)>,
 }
 
-/// A moment at which a client's state ends, if it is still the same: the state names it too.
+/// The timeout for one waiter's state. It applies only if the state still has the same `until`.
 #[derive(Clone, Debug)]
 struct Deadline {
     until: Millis,
@@ -131,62 +138,62 @@ struct Deadline {
     one: (u64, Waiter),
 }
 
-/// The queues of the keys with one hash, by their names: there may be a hundred thousand, where as many
-/// clients read one stream from different places.
+/// The queues for the keys with one hash, indexed by queue name. There can be 100,000 of them if
+/// that many clients read one stream from different ids.
 #[derive(Debug, Default)]
 struct AwaitedKeys {
     queues: BTreeMap<Arc<[u8]>, WaitQueue>,
-    stirred: StirredQueues,
+    dirty: DirtyQueues,
 }
 
-/// Which queues are to be looked at.
+/// The queues that must be checked.
 #[derive(Debug, Default)]
-enum StirredQueues {
+enum DirtyQueues {
     #[default]
     None,
-    /// Those whose clients have changed.
+    /// Only these queues, whose waiters have changed.
     Some(Vec<Arc<[u8]>>),
-    /// The key has changed.
+    /// All queues, because the key has changed.
     All,
 }
 
-/// Those who want the same of a key.
+/// The clients that wait on the same key with the same want.
 #[derive(Debug)]
 struct WaitQueue {
-    /// So many bytes of its name are the key, and the rest is what is wanted.
+    /// The length of the key at the start of the queue's name. The want follows it.
     key: usize,
     order: BTreeMap<(u64, Waiter), WaiterState>,
     /// The clients to notify if the key becomes empty before their turn.
     behind: BTreeSet<(u64, Waiter)>,
-    /// How many elements are taken by those whose turn it is.
+    /// The number of elements claimed by the clients that have the turn.
     taken: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WaiterState {
-    Waits,
-    /// Until then.
-    Told(Millis),
-    /// So many elements at most, until then.
-    Takes(u32, Millis),
+    Waiting,
+    /// The client has been notified, and must claim its turn by this deadline.
+    Notified(Millis),
+    /// The client may pop at most this many elements, and must leave by this deadline.
+    Claiming(u32, Millis),
 }
 
 impl WaiterState {
     fn ends(self, until: Millis) -> bool {
         match self {
-            WaiterState::Waits => false,
-            WaiterState::Told(end) | WaiterState::Takes(_, end) => end == until,
+            WaiterState::Waiting => false,
+            WaiterState::Notified(end) | WaiterState::Claiming(_, end) => end == until,
         }
     }
 }
 
 impl WaitQueue {
-    /// The numbers follow what one of its clients was and is.
+    /// Updates `taken` when a waiter's state changes from `was` to `is`.
     fn recount(&mut self, was: Option<WaiterState>, is: Option<WaiterState>) {
-        if let Some(WaiterState::Takes(elements, _)) = was {
+        if let Some(WaiterState::Claiming(elements, _)) = was {
             self.taken -= elements as usize;
         }
-        if let Some(WaiterState::Takes(elements, _)) = is {
+        if let Some(WaiterState::Claiming(elements, _)) = is {
             self.taken += elements as usize;
         }
     }
@@ -205,13 +212,13 @@ impl WaitQueue {
     }
 }
 
-/// What a queue takes beside the entries of its clients.
+/// Returns the memory usage of a queue in bytes, excluding its waiters.
 fn queue_bytes(name: &[u8]) -> usize {
     size_of::<WaitQueue>() + size_of::<Arc<[u8]>>() + name.len()
 }
 
-impl Stand<'_> {
-    /// The name of the queue: the key, what is wanted, and where one ends and the other begins.
+impl WaitTarget<'_> {
+    /// Returns the queue's name: the key, the want, and the key's length to separate the two.
     fn queue(&self) -> SmallVec<[u8; 64]> {
         let len = (self.key.len() as u32).to_le_bytes();
         [self.key, self.want, &len].into_iter().flatten().copied().collect()
@@ -219,97 +226,100 @@ impl Stand<'_> {
 }
 
 impl Waiters {
-    /// Those of a leader that takes office now. It tells nobody for [`GATHER_MS`], or the first to come
-    /// back would be served before those who came first.
+    /// Creates the state for a new leader. It sends no notifications for [`GRACE_PERIOD_MS`], because
+    /// otherwise the first client to re-register would be served before clients that have waited
+    /// longer.
     pub fn of_new_leader(now: Millis) -> Waiters {
-        let until = Millis(now.0.saturating_add(GATHER_MS));
-        Waiters { gathers_until: Some(until), ..Waiters::default() }
+        let until = Millis(now.0.saturating_add(GRACE_PERIOD_MS));
+        Waiters { grace_until: Some(until), ..Waiters::default() }
     }
 
-    /// Whether nobody is told yet: see [`Waiters::of_new_leader`].
-    fn is_gathering(&self, now: Millis) -> bool {
-        self.gathers_until.is_some_and(|until| now < until)
+    /// Returns whether the grace period is still running. See [`Waiters::of_new_leader`].
+    fn in_grace_period(&self, now: Millis) -> bool {
+        self.grace_until.is_some_and(|until| now < until)
     }
 
-    /// Whether no client waits.
+    /// Returns whether no client is waiting.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// How many wait, each counted once a key.
+    /// Returns the number of waiters. A client counts once for each of its keys.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// The memory that they take, in bytes.
+    /// Returns the estimated memory usage in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes + self.count * WAITER_BYTES
     }
 
-    /// A client waits, at its place if it has one. Returns its place; none if too many wait.
-    pub fn wait(&mut self, waiter: Waiter, stand: Stand<'_>, now: Millis) -> Option<u64> {
+    /// Queues a client, at its existing place if it has one. Returns the place, or `None` if there
+    /// are too many waiters.
+    pub fn wait(&mut self, waiter: Waiter, target: WaitTarget<'_>, now: Millis) -> Option<u64> {
         if self.count >= WAITERS_MAX {
             return None;
         }
-        // Places of a later leader are behind those of earlier ones. Its first stamps need not be: they
-        // may be behind by what it had not heard of yet.
-        let since = self.gathers_until.map_or(now, |until| until.max(now));
+        // New places must come after those of earlier leaders. A new leader's first timestamps may
+        // lag behind the previous leader's, so count from the end of the grace period.
+        let since = self.grace_until.map_or(now, |until| until.max(now));
         self.last = self.last.saturating_add(1).max(since.0 << 20);
-        let place = if stand.place == 0 { self.last } else { stand.place };
-        let at = (stand.table, stand.hash);
+        let place = if target.place == 0 { self.last } else { target.place };
+        let at = (target.table, target.hash);
         let awaited = self.keys.entry(at).or_default();
-        let name = stand.queue();
+        let name = target.queue();
         let known = awaited.queues.get_key_value(&name[..]).map(|(name, _)| name.clone());
         let name = known.unwrap_or_else(|| {
             self.bytes += queue_bytes(&name);
             Arc::from(&name[..])
         });
         let queue = awaited.queues.entry(name.clone()).or_insert_with(|| WaitQueue {
-            key: stand.key.len(),
+            key: target.key.len(),
             order: BTreeMap::new(),
             behind: BTreeSet::new(),
             taken: 0,
         });
         let before = queue.order.len();
-        queue.set((place, waiter), WaiterState::Waits);
+        queue.set((place, waiter), WaiterState::Waiting);
         self.count += queue.order.len() - before;
-        self.stir_queue(at, &name);
+        self.mark_queue_dirty(at, &name);
         Some(place)
     }
 
     /// Records that a queued client found its key non-empty but did not get the turn.
-    pub fn note_behind(&mut self, waiter: Waiter, stand: Stand<'_>) {
-        let awaited = self.keys.get_mut(&(stand.table, stand.hash));
-        if let Some(queue) = awaited.and_then(|awaited| awaited.queues.get_mut(&stand.queue()[..]))
+    pub fn note_behind(&mut self, waiter: Waiter, target: WaitTarget<'_>) {
+        let awaited = self.keys.get_mut(&(target.table, target.hash));
+        if let Some(queue) = awaited.and_then(|awaited| awaited.queues.get_mut(&target.queue()[..]))
         {
-            queue.behind.insert((stand.place, waiter));
+            queue.behind.insert((target.place, waiter));
         }
     }
 
-    /// A client that was told takes its turn: right behind this it pops so many elements at most.
-    pub fn take(&mut self, waiter: Waiter, stand: Stand<'_>, elements: u32, now: Millis) {
-        let at = (stand.table, stand.hash);
+    /// Claims the turn for a notified client, which pops at most `elements` elements immediately
+    /// afterwards.
+    pub fn take(&mut self, waiter: Waiter, target: WaitTarget<'_>, elements: u32, now: Millis) {
+        let at = (target.table, target.hash);
         let Some(awaited) = self.keys.get_mut(&at) else { return };
-        let Some(name) = awaited.name(&stand) else { return };
-        let one = (stand.place, waiter);
+        let Some(name) = awaited.name(&target) else { return };
+        let one = (target.place, waiter);
         if let Some(queue) = awaited.queues.get_mut(&name)
             && queue.order.contains_key(&one)
         {
-            let until = Millis(now.0.saturating_add(TAKES_MAX_MS));
-            queue.set(one, WaiterState::Takes(elements, until));
-            self.takes_until.push_back(Deadline { until, at, queue: name.clone(), one });
-            self.stir_queue(at, &name);
+            let until = Millis(now.0.saturating_add(CLAIM_TIMEOUT_MS));
+            queue.set(one, WaiterState::Claiming(elements, until));
+            self.claim_deadlines.push_back(Deadline { until, at, queue: name.clone(), one });
+            self.mark_queue_dirty(at, &name);
         }
     }
 
-    /// A client waits no more. One that was not told its place yet has none to say, and is searched
-    /// for.
-    pub fn leave(&mut self, waiter: Waiter, stand: Stand<'_>) {
-        let at = (stand.table, stand.hash);
+    /// Removes a client from its queue. If the client has not received its place yet, the queue is
+    /// searched for it.
+    pub fn leave(&mut self, waiter: Waiter, target: WaitTarget<'_>) {
+        let at = (target.table, target.hash);
         let Some(awaited) = self.keys.get(&at) else { return };
-        let Some(name) = awaited.name(&stand) else { return };
-        let place = match stand.place {
+        let Some(name) = awaited.name(&target) else { return };
+        let place = match target.place {
             0 => awaited.queues[&name].order.keys().find(|one| one.1 == waiter).map(|one| one.0),
             place => Some(place),
         };
@@ -318,7 +328,7 @@ impl Waiters {
         }
     }
 
-    /// Removes one from a queue, and the queue with the last one.
+    /// Removes a waiter, and removes its queue if that becomes empty.
     fn remove(&mut self, at: (TableIndex, u64), name: &Arc<[u8]>, one: (u64, Waiter)) {
         let Some(awaited) = self.keys.get_mut(&at) else { return };
         let Some(queue) = awaited.queues.get_mut(name) else { return };
@@ -327,7 +337,7 @@ impl Waiters {
         }
         self.count -= 1;
         if !queue.order.is_empty() {
-            return self.stir_queue(at, name);
+            return self.mark_queue_dirty(at, name);
         }
         self.bytes -= queue_bytes(name);
         awaited.queues.remove(name);
@@ -336,67 +346,68 @@ impl Waiters {
         }
     }
 
-    /// A key has changed.
+    /// Marks a key as changed, so that its queues are checked.
     #[inline]
     pub fn touch(&mut self, table: TableIndex, hash: u64) {
         if self.count > 0 {
-            self.stir((table, hash));
+            self.mark_dirty((table, hash));
         }
     }
 
-    /// Any key of a table may have changed.
+    /// Marks all keys of a table as changed.
     pub(crate) fn touch_all(&mut self, table: TableIndex) {
         let all = self.keys.range((table, 0)..=(table, u64::MAX)).map(|(at, _)| *at);
-        all.collect::<Vec<_>>().into_iter().for_each(|at| self.stir(at));
+        all.collect::<Vec<_>>().into_iter().for_each(|at| self.mark_dirty(at));
     }
 
-    fn stir(&mut self, at: (TableIndex, u64)) {
+    fn mark_dirty(&mut self, at: (TableIndex, u64)) {
         if let Some(awaited) = self.keys.get_mut(&at)
-            && let StirredQueues::None = std::mem::replace(&mut awaited.stirred, StirredQueues::All)
+            && let DirtyQueues::None = std::mem::replace(&mut awaited.dirty, DirtyQueues::All)
         {
-            self.stirred.push(at);
+            self.dirty.push(at);
         }
     }
 
-    /// The clients of one queue have changed.
-    fn stir_queue(&mut self, at: (TableIndex, u64), name: &Arc<[u8]>) {
+    /// Marks one queue for checking because its waiters have changed.
+    fn mark_queue_dirty(&mut self, at: (TableIndex, u64), name: &Arc<[u8]>) {
         let Some(awaited) = self.keys.get_mut(&at) else { return };
-        match &mut awaited.stirred {
-            StirredQueues::None => {
-                awaited.stirred = StirredQueues::Some(vec![name.clone()]);
-                self.stirred.push(at);
+        match &mut awaited.dirty {
+            DirtyQueues::None => {
+                awaited.dirty = DirtyQueues::Some(vec![name.clone()]);
+                self.dirty.push(at);
             }
-            StirredQueues::Some(names) if names.last() != Some(name) => names.push(name.clone()),
-            StirredQueues::Some(_) | StirredQueues::All => {}
+            DirtyQueues::Some(names) if names.last() != Some(name) => names.push(name.clone()),
+            DirtyQueues::Some(_) | DirtyQueues::All => {}
         }
     }
 
-    /// Whether there is anything to do for [`Waiters::serve`] or [`Waiters::take_told`].
+    /// Returns whether [`Waiters::serve`] or [`Waiters::take_notifications`] has work to do.
     #[inline]
-    pub fn is_stirred(&self) -> bool {
-        !self.stirred.is_empty() || !self.told.is_empty()
+    pub fn has_work(&self) -> bool {
+        !self.dirty.is_empty() || !self.notifications.is_empty()
     }
 
-    /// Looks at the keys that may have come to hold something and tells those who are next.
-    /// `available` says how many elements there are for a want, or [`ALL`].
-    pub fn serve(&mut self, now: Millis, mut available: impl FnMut(Stand<'_>) -> usize) {
-        if self.is_gathering(now) {
-            self.stirred_early.append(&mut self.stirred);
+    /// Checks the marked queues and queues notifications for the next clients. `available` returns
+    /// the number of elements that satisfy a want, or [`ALL`].
+    pub fn serve(&mut self, now: Millis, mut available: impl FnMut(WaitTarget<'_>) -> usize) {
+        if self.in_grace_period(now) {
+            self.dirty_during_grace.append(&mut self.dirty);
             return;
         }
-        let until = Millis(now.0.saturating_add(TOLD_MAX_MS));
-        while let Some(at) = self.stirred.pop() {
+        let until = Millis(now.0.saturating_add(NOTIFY_TIMEOUT_MS));
+        while let Some(at) = self.dirty.pop() {
             let Some(awaited) = self.keys.get_mut(&at) else { continue };
-            let AwaitedKeys { queues, stirred } = awaited;
+            let AwaitedKeys { queues, dirty } = awaited;
             let mut look = |name: &Arc<[u8]>, queue: &mut WaitQueue| {
                 let (key, rest) = name.split_at(queue.key);
                 let want = &rest[..rest.len() - size_of::<u32>()];
                 let (table, hash) = at;
-                let available = available(Stand { table, hash, key, want, place: 0 });
+                let available = available(WaitTarget { table, hash, key, want, place: 0 });
                 if available == 0 {
                     let drained =
                         |(_, one): (u64, Waiter)| Waiter { key: one.key | DRAINED, ..one };
-                    self.told.extend(std::mem::take(&mut queue.behind).into_iter().map(drained));
+                    self.notifications
+                        .extend(std::mem::take(&mut queue.behind).into_iter().map(drained));
                 }
                 if available != ALL && queue.taken >= available {
                     return;
@@ -404,52 +415,62 @@ impl Waiters {
                 // A client never waits for a client with a later place, even if that one already has
                 // the turn. Otherwise two clients with several keys could wait for each other.
                 for (&one, state) in &mut queue.order {
-                    if *state == WaiterState::Waits && !self.away.contains(&one.1.node) {
-                        *state = WaiterState::Told(until);
+                    if *state == WaiterState::Waiting && !self.suspected_nodes.contains(&one.1.node)
+                    {
+                        *state = WaiterState::Notified(until);
                         queue.behind.remove(&one);
-                        self.told.push(one.1);
-                        self.told_until.push_back(Deadline { until, at, queue: name.clone(), one });
+                        self.notifications.push(one.1);
+                        self.notify_deadlines.push_back(Deadline {
+                            until,
+                            at,
+                            queue: name.clone(),
+                            one,
+                        });
                     }
-                    if available != ALL && matches!(state, WaiterState::Told(_)) {
+                    if available != ALL && matches!(state, WaiterState::Notified(_)) {
                         break;
                     }
                 }
             };
-            match std::mem::take(stirred) {
-                StirredQueues::None => {}
-                StirredQueues::Some(names) => names.iter().for_each(|name| {
+            match std::mem::take(dirty) {
+                DirtyQueues::None => {}
+                DirtyQueues::Some(names) => names.iter().for_each(|name| {
                     if let Some(queue) = queues.get_mut(name) {
                         look(name, queue);
                     }
                 }),
-                StirredQueues::All => {
+                DirtyQueues::All => {
                     queues.iter_mut().for_each(|(name, queue)| look(name, queue));
                 }
             }
         }
     }
 
-    /// Those who are to be told since this was last asked.
-    pub fn take_told(&mut self) -> Vec<Waiter> {
-        std::mem::take(&mut self.told)
+    /// Takes the pending notifications.
+    pub fn take_notifications(&mut self) -> Vec<Waiter> {
+        std::mem::take(&mut self.notifications)
     }
 
-    /// Whether this one is to be told; if so, it is told by whoever asks.
-    pub fn tell(&mut self, waiter: Waiter) -> bool {
-        let before = self.told.len();
-        self.told.retain(|told| *told != waiter);
-        self.told.len() < before
+    /// Removes the pending notification for `waiter` and returns whether there was one. If so, the
+    /// caller must deliver it.
+    pub fn take_notification(&mut self, waiter: Waiter) -> bool {
+        let before = self.notifications.len();
+        self.notifications.retain(|told| *told != waiter);
+        self.notifications.len() < before
     }
 
-    /// Forgets those who were told and have not come in time. To be called now and then.
-    pub fn pass(&mut self, now: Millis) {
-        if !self.is_gathering(now) {
-            self.gathers_until = None;
-            self.stirred.append(&mut self.stirred_early);
+    /// Ends the grace period when it is due, and drops the clients that missed their deadline. Call
+    /// this periodically.
+    pub fn tick(&mut self, now: Millis) {
+        if !self.in_grace_period(now) {
+            self.grace_until = None;
+            self.dirty.append(&mut self.dirty_during_grace);
         }
         let is_due = |next: &mut Deadline| next.until <= now;
-        while let Some(Deadline { until, at, queue, one }) =
-            self.told_until.pop_front_if(is_due).or_else(|| self.takes_until.pop_front_if(is_due))
+        while let Some(Deadline { until, at, queue, one }) = self
+            .notify_deadlines
+            .pop_front_if(is_due)
+            .or_else(|| self.claim_deadlines.pop_front_if(is_due))
         {
             let known = self.keys.get(&at).and_then(|awaited| awaited.queues.get(&queue));
             let state = known.and_then(|known| known.order.get(&one));
@@ -459,9 +480,9 @@ impl Waiters {
         }
     }
 
-    /// A node cannot be reached: its clients come back when it can.
+    /// Drops the clients of an unreachable node. They register again when the node reconnects.
     pub fn forget_node(&mut self, node: NodeId) {
-        self.away.remove(&node);
+        self.suspected_nodes.remove(&node);
         if self.count == 0 {
             return;
         }
@@ -475,29 +496,28 @@ impl Waiters {
         gone.into_iter().for_each(|(at, name, one)| self.remove(at, &name, one));
     }
 
-    /// A node does not answer, or does so again. Its clients keep their places and are passed over
-    /// meanwhile.
+    /// Marks a node as suspected or responsive again. The clients of a suspected node keep their
+    /// places but are skipped.
     pub fn suspect(&mut self, node: NodeId, suspected: bool) {
         match suspected {
-            true => drop(self.away.insert(node)),
-            false => drop(self.away.remove(&node)),
+            true => drop(self.suspected_nodes.insert(node)),
+            false => drop(self.suspected_nodes.remove(&node)),
         }
         for queue in self.keys.values_mut().flat_map(|awaited| awaited.queues.values_mut()) {
-            let told = queue
-                .order
-                .iter_mut()
-                .filter(|(one, state)| one.1.node == node && matches!(state, WaiterState::Told(_)));
-            told.for_each(|(_, state)| *state = WaiterState::Waits);
+            let told = queue.order.iter_mut().filter(|(one, state)| {
+                one.1.node == node && matches!(state, WaiterState::Notified(_))
+            });
+            told.for_each(|(_, state)| *state = WaiterState::Waiting);
         }
         let all: Vec<_> = self.keys.keys().copied().collect();
-        all.into_iter().for_each(|at| self.stir(at));
+        all.into_iter().for_each(|at| self.mark_dirty(at));
     }
 }
 
 impl AwaitedKeys {
-    /// The name of the queue, as it is known here.
-    fn name(&self, stand: &Stand<'_>) -> Option<Arc<[u8]>> {
-        self.queues.get_key_value(&stand.queue()[..]).map(|(name, _)| name.clone())
+    /// Returns the stored name of the queue for `target`, if that queue exists.
+    fn name(&self, target: &WaitTarget<'_>) -> Option<Arc<[u8]>> {
+        self.queues.get_key_value(&target.queue()[..]).map(|(name, _)| name.clone())
     }
 }
 

@@ -1,28 +1,27 @@
-//! Keys that clients watch, and whether they have changed since.
+//! The registry of keys that clients have watched with `WATCH`.
 //!
-//! A watched key has a version, which every change of it raises: one that is deleted and created
-//! again has changed, one that expires too. A watcher remembers the version it was told and shows
-//! it when it wants to commit. Versions are never given twice, not even over lives of the node, so
-//! a watch that was forgotten (after [`WATCH_MAX_MS`], or because another node leads the partition
-//! now) counts as changed and never as unchanged.
+//! A watched key has a version that increases on every change, including expiry and deletion
+//! followed by recreation. A watcher receives the version and presents it at commit. Versions are
+//! never reused, even across node incarnations. A watch that was dropped, after [`WATCH_MAX_MS`] or
+//! on a leader change, therefore always counts as changed.
 //!
-//! Keys are known by their hash. Two keys with one hash share a version, and a change of either
-//! counts for both.
+//! Keys are identified by hash. Two keys with the same hash share a version, so a change to either
+//! affects both.
 //!
-//! Watchers are counted: a key is forgotten with its last watcher. The word of one that leaves may
-//! be lost with a link or a node, so a key is forgotten with time as well. A full registry takes no
-//! further key: those who watch already are not harmed by those who come.
+//! Watchers are reference-counted, and a key is dropped when its last watcher leaves. An unwatch
+//! message can be lost when a link or node fails, so entries also time out. A full registry rejects
+//! new keys instead of evicting existing watchers.
 
 use quorate_base::ids::{Incarnation, Millis, TableIndex};
 use std::collections::BTreeMap;
 
-/// How long a key is watched after a client last asked for it.
+/// The time in milliseconds for which a key stays watched after the latest watch request.
 pub(crate) const WATCH_MAX_MS: u64 = 10 * 60 * 1000;
 
-/// Keys that can be watched at a time in a partition.
+/// The maximum number of watched keys per partition.
 pub(crate) const WATCHED_MAX: usize = 1 << 16;
 
-/// Memory of a watched key: its entry, and its part of the map's nodes.
+/// The estimated memory per watched key in bytes, including its share of the map's nodes.
 const WATCHED_BYTES: usize = 80;
 
 /// The watched keys of one partition.
@@ -35,61 +34,63 @@ pub struct Watches {
 #[derive(Debug)]
 struct WatchEntry {
     version: u64,
-    /// The first version of this registration. A watcher with an earlier one is not counted here.
+    /// The first version of this entry. A watcher with an earlier version belongs to a dropped
+    /// entry and is not counted in `watchers`.
     first: u64,
-    asked: Millis,
+    requested_at: Millis,
     watchers: u32,
-    /// The version tells of an item that had expired: that it goes is no further change.
+    /// Whether the item had already expired at this version, so that its removal is not a further
+    /// change.
     expired: bool,
 }
 
 impl Watches {
-    /// No watched keys. Versions begin where no earlier life of the node has been.
-    pub fn new(life: Incarnation) -> Watches {
-        Watches { next: life.0 << 20, ..Watches::default() }
+    /// Creates an empty registry whose versions start above those of all earlier incarnations.
+    pub fn new(incarnation: Incarnation) -> Watches {
+        Watches { next: incarnation.0 << 20, ..Watches::default() }
     }
 
-    /// Whether no key is watched.
+    /// Returns whether no key is watched.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    /// How many keys are watched.
+    /// Returns the number of watched keys.
     pub fn len(&self) -> usize {
         self.keys.len()
     }
 
-    /// Whether it takes no key that is not watched already.
+    /// Returns whether the registry has reached its limit and must reject new keys.
     pub fn is_full(&self) -> bool {
         self.keys.len() >= WATCHED_MAX
     }
 
-    /// The memory that they take, in bytes.
+    /// Returns the estimated memory usage in bytes.
     pub fn bytes(&self) -> usize {
         self.keys.len() * WATCHED_BYTES
     }
 
-    /// Adds a watcher of a key and tells the key's version. `expired`: what the key holds has
-    /// expired, and is not removed yet.
+    /// Adds a watcher to a key and returns the key's version. `expired` means that the key has
+    /// expired but has not been removed yet.
     pub fn watch(&mut self, table: TableIndex, hash: u64, expired: bool, now: Millis) -> u64 {
         let next = self.next + 1;
         let watched = self.keys.entry((table, hash)).or_insert_with(|| {
             self.next = next;
-            WatchEntry { version: next, first: next, asked: now, watchers: 0, expired }
+            WatchEntry { version: next, first: next, requested_at: now, watchers: 0, expired }
         });
         if expired && !watched.expired {
-            // Those who watch it since before have lost it.
+            // The expiry is a change for the existing watchers.
             self.next = next;
             watched.version = next;
             watched.expired = true;
         }
-        watched.asked = now;
+        watched.requested_at = now;
         watched.watchers = watched.watchers.saturating_add(1);
         watched.version
     }
 
-    /// A watcher that was told `version` leaves.
+    /// Removes a watcher that received `version`.
     pub fn unwatch(&mut self, table: TableIndex, hash: u64, version: u64) {
         let Some(watched) = self.keys.get_mut(&(table, hash)) else { return };
         if version < watched.first {
@@ -101,17 +102,17 @@ impl Watches {
         }
     }
 
-    /// The version of a key, if it is watched.
+    /// Returns the version of a key, or `None` if it is not watched.
     pub fn version(&self, table: TableIndex, hash: u64) -> Option<u64> {
         Some(self.keys.get(&(table, hash))?.version)
     }
 
-    /// Whether a key's version tells that what it held had expired.
+    /// Returns whether the key's version already reflects its expiry.
     pub fn knows_expired(&self, table: TableIndex, hash: u64) -> bool {
         self.keys.get(&(table, hash)).is_some_and(|watched| watched.expired)
     }
 
-    /// A key has changed.
+    /// Records a change of a key by assigning it a new version.
     pub fn touch(&mut self, table: TableIndex, hash: u64) {
         if let Some(watched) = self.keys.get_mut(&(table, hash)) {
             self.next += 1;
@@ -120,8 +121,8 @@ impl Watches {
         }
     }
 
-    /// What a key held is removed. If its watchers knew that it had expired, nothing has changed
-    /// for them.
+    /// Records the removal of a key. This is not a change if the version already reflects the key's
+    /// expiry.
     pub fn remove(&mut self, table: TableIndex, hash: u64) {
         match self.keys.get_mut(&(table, hash)) {
             Some(watched) if watched.expired => watched.expired = false,
@@ -129,14 +130,14 @@ impl Watches {
         }
     }
 
-    /// The hashes of a table's keys that are watched.
+    /// Returns the hashes of the watched keys in `table`.
     pub fn watched(&self, table: TableIndex) -> Vec<u64> {
         self.keys.range((table, 0)..=(table, u64::MAX)).map(|((_, hash), _)| *hash).collect()
     }
 
-    /// Forgets keys that no client has asked for in a long time.
+    /// Drops the keys whose latest watch request is at least [`WATCH_MAX_MS`] old.
     pub fn expire(&mut self, now: Millis) {
-        self.keys.retain(|_, watched| watched.asked.0.saturating_add(WATCH_MAX_MS) > now.0);
+        self.keys.retain(|_, watched| watched.requested_at.0.saturating_add(WATCH_MAX_MS) > now.0);
     }
 }
 
@@ -147,7 +148,7 @@ mod tests {
     const TABLE: fn() -> TableIndex = TableIndex::default;
 
     #[test]
-    fn a_change_raises_the_version_and_nothing_lowers_it() {
+    fn versions_increase_on_change_and_never_decrease() {
         let mut watches = Watches::new(Incarnation(3));
         let first = watches.watch(TABLE(), 1, false, Millis(1));
         assert_eq!(watches.watch(TABLE(), 1, false, Millis(2)), first);
@@ -161,13 +162,15 @@ mod tests {
     }
 
     #[test]
-    fn a_later_life_gives_other_versions() {
-        let version = |life| Watches::new(Incarnation(life)).watch(TABLE(), 1, false, Millis(0));
+    fn later_incarnation_uses_higher_versions() {
+        let version = |incarnation| {
+            Watches::new(Incarnation(incarnation)).watch(TABLE(), 1, false, Millis(0))
+        };
         assert!(version(1_000_001) > version(1_000_000) + 100_000);
     }
 
     #[test]
-    fn a_key_is_forgotten_with_its_last_watcher() {
+    fn key_is_dropped_with_its_last_watcher() {
         let mut watches = Watches::new(Incarnation(0));
         let first = watches.watch(TABLE(), 1, false, Millis(0));
         watches.touch(TABLE(), 1);
@@ -180,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watcher_of_long_ago_takes_no_other_along() {
+    fn stale_unwatch_does_not_affect_new_watchers() {
         let mut watches = Watches::new(Incarnation(0));
         let old = watches.watch(TABLE(), 1, false, Millis(0));
         watches.expire(Millis(WATCH_MAX_MS));
@@ -190,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn what_had_expired_for_its_watcher_goes_without_a_change() {
+    fn removing_an_already_expired_key_is_not_a_change() {
         let mut watches = Watches::new(Incarnation(0));
         let alive = watches.watch(TABLE(), 1, false, Millis(0));
         let expired = watches.watch(TABLE(), 1, true, Millis(0));

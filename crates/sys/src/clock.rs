@@ -1,14 +1,15 @@
-//! The two clocks of the machine: everything below gets them handed in.
+//! The system's wall clock and monotonic clock. The cores never read these clocks and receive the
+//! time as an argument instead.
 
 use quorate_base::ids::{Millis, Now};
 
-/// Counts from the boot of the machine, at one pace, the time included in which it is suspended.
-/// `CLOCK_MONOTONIC`, which Rust's `Instant` reads, stands still meanwhile on Linux: what is counted
-/// by it, a leader's lease for one, would outlive the suspension.
+/// The monotonic clock, which counts from boot and includes time spent suspended. On Linux,
+/// `CLOCK_MONOTONIC` (used by Rust's `Instant`) stops during suspend, so a leader lease measured
+/// with it would still appear valid after the machine resumes.
 #[cfg(target_os = "linux")]
-const STEADY: libc::clockid_t = libc::CLOCK_BOOTTIME;
+const MONOTONIC: libc::clockid_t = libc::CLOCK_BOOTTIME;
 #[cfg(not(target_os = "linux"))]
-const STEADY: libc::clockid_t = libc::CLOCK_MONOTONIC;
+const MONOTONIC: libc::clockid_t = libc::CLOCK_MONOTONIC;
 
 /// Returns the wall clock, or 0 if it is set to a time before 1970.
 pub fn wall_clock() -> Millis {
@@ -17,7 +18,7 @@ pub fn wall_clock() -> Millis {
 
 /// Returns the wall clock and the monotonic clock.
 pub fn clocks() -> Now {
-    let mono = read(STEADY);
+    let mono = read(MONOTONIC);
     Now { wall: wall_clock(), mono }
 }
 
@@ -31,13 +32,13 @@ impl ThreadClock {
     pub fn current() -> ThreadClock {
         #[cfg(target_os = "linux")]
         {
-            let mut clock = STEADY;
+            let mut clock = MONOTONIC;
             // SAFETY: the calling thread exists, and the call writes only to `clock`.
             unsafe { libc::pthread_getcpuclockid(libc::pthread_self(), &raw mut clock) };
             ThreadClock(clock)
         }
         #[cfg(not(target_os = "linux"))]
-        ThreadClock(STEADY)
+        ThreadClock(MONOTONIC)
     }
 
     /// Returns the CPU time in milliseconds, or `None` if the thread has exited.
@@ -57,7 +58,7 @@ fn read(clock: libc::clockid_t) -> u64 {
 #[inline]
 fn try_read(clock: libc::clockid_t) -> Option<u64> {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the call writes to the timespec that it is given, and to nothing else.
+    // SAFETY: the call writes only to `time`.
     let failed = unsafe { libc::clock_gettime(clock, &raw mut time) };
     let ms = |secs: u64| secs * 1_000 + time.tv_nsec as u64 / 1_000_000;
     (failed == 0).then(|| u64::try_from(time.tv_sec).map_or(0, ms))
@@ -69,7 +70,7 @@ mod tests {
 
     #[test]
     #[allow(clippy::disallowed_types, reason = "the reference for the clock under test")]
-    fn the_steady_clock_goes_forward_in_milliseconds() {
+    fn monotonic_clock_advances_in_milliseconds() {
         let (begun, first) = (std::time::Instant::now(), clocks().mono);
         while clocks().mono < first + 3 {
             std::thread::yield_now();

@@ -1,25 +1,26 @@
-//! Where memory comes from, and goes back to.
+//! The global allocator, and the release of free memory to the operating system.
 //!
-//! What a thread frees its allocator keeps for what comes next, and looks at again only when the
-//! thread allocates: a node at rest would keep it for ever. So it gives back what a burst took, once
-//! that is over.
+//! The allocator caches the memory that a thread frees, and purges that cache only when the thread
+//! allocates again. An idle node would therefore retain its peak memory indefinitely. To prevent
+//! this, each thread releases its cache once a burst of work has ended.
 
 use mimalloc::MiMalloc;
 use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::c_void;
 
-/// mimalloc, asked for no more than is needed.
+/// A mimalloc wrapper that requests explicit alignment only when necessary.
 ///
-/// Whatever it gives is aligned for every ordinary type. Asked for aligned memory all the same, as
-/// [`MiMalloc`] does, it takes a block of the next size for all that would have filled theirs: up to a
-/// fifth of the memory.
+/// Plain mimalloc allocations are already aligned for all ordinary types. [`MiMalloc`] always uses
+/// the aligned API, which moves any request that exactly fills a size class to the next class. That
+/// wastes up to a fifth of the memory.
 pub struct Allocator;
 
-/// What `malloc` aligns blocks to that are as large as that (`MI_MAX_ALIGN_SIZE` of mimalloc).
-const ALIGNED_ANYWAY: usize = 16;
+/// The alignment in bytes that `malloc` guarantees for blocks of at least this size (mimalloc's
+/// `MI_MAX_ALIGN_SIZE`).
+const DEFAULT_ALIGN: usize = 16;
 
-fn is_aligned_anyway(layout: &Layout) -> bool {
-    layout.align() <= ALIGNED_ANYWAY && layout.align() <= layout.size()
+fn has_default_alignment(layout: &Layout) -> bool {
+    layout.align() <= DEFAULT_ALIGN && layout.align() <= layout.size()
 }
 
 unsafe extern "C" {
@@ -28,22 +29,23 @@ unsafe extern "C" {
     fn mi_realloc(block: *mut c_void, size: usize) -> *mut c_void;
 }
 
-// SAFETY: all of these functions are of one allocator, and a block of any of them may be given to the
-// others. Blocks are as long as they were asked for, and aligned as is said above.
+// SAFETY: all of these functions belong to mimalloc, so each accepts blocks allocated by the
+// others. Blocks have at least the requested size. The unaligned API is used only when its default
+// alignment satisfies the layout (see `DEFAULT_ALIGN`).
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        match is_aligned_anyway(&layout) {
-            // SAFETY: it may be asked for any size.
+        match has_default_alignment(&layout) {
+            // SAFETY: `mi_malloc` accepts any size.
             true => unsafe { mi_malloc(layout.size()).cast() },
-            // SAFETY: the caller keeps to the same contract.
+            // SAFETY: the caller upholds the `GlobalAlloc` contract.
             false => unsafe { MiMalloc.alloc(layout) },
         }
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        match is_aligned_anyway(&layout) {
+        match has_default_alignment(&layout) {
             // SAFETY: as above.
             true => unsafe { mi_zalloc(layout.size()).cast() },
             // SAFETY: as above.
@@ -53,16 +55,16 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: the caller keeps to the same contract.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { MiMalloc.dealloc(block, layout) }
     }
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        match layout.align() <= ALIGNED_ANYWAY && layout.align() <= size {
-            // SAFETY: the block is the allocator's, as the caller promises.
+        match layout.align() <= DEFAULT_ALIGN && layout.align() <= size {
+            // SAFETY: the caller guarantees that this allocator returned `block`.
             true => unsafe { mi_realloc(block.cast(), size).cast() },
-            // SAFETY: the caller keeps to the same contract.
+            // SAFETY: the caller upholds the `GlobalAlloc` contract.
             false => unsafe { MiMalloc.realloc(block, layout, size) },
         }
     }
@@ -93,48 +95,53 @@ pub fn keep_freed_memory() {
     };
 }
 
-/// How often it is looked whether a thread is calm, in ms; and when memory is scarce.
-const LOOK_EVERY_MS: u64 = 5_000;
-const LOOK_EVERY_SCARCE_MS: u64 = 1_000;
+/// The interval between idle checks in milliseconds. `CHECK_INTERVAL_SCARCE_MS` applies instead under
+/// memory pressure.
+const CHECK_INTERVAL_MS: u64 = 5_000;
+const CHECK_INTERVAL_SCARCE_MS: u64 = 1_000;
 
-/// A thread that has done no more since the last look is calm.
-const CALM_WORK: u64 = 500;
+/// The maximum number of work units between two checks for which a thread counts as idle.
+const IDLE_WORK_MAX: u64 = 500;
 
-/// Whether it is the moment to give memory back.
+/// A per-thread detector for the end of a burst of work, when cached memory should be released.
 #[derive(Debug, Default)]
-pub struct Calm {
-    looked: u64,
+pub struct IdleDetector {
+    last_check: u64,
     work: u64,
-    /// There was work since memory was given back.
-    owes: bool,
+    /// Whether the thread has done any work since it last released memory.
+    release_pending: bool,
 }
 
-impl Calm {
-    /// Whether it is time to look.
+impl IdleDetector {
+    /// Returns whether the next check is due at monotonic time `mono`, in milliseconds. `scarce`
+    /// indicates memory pressure.
     pub fn is_due(&self, mono: u64, scarce: bool) -> bool {
-        let every = if scarce { LOOK_EVERY_SCARCE_MS } else { LOOK_EVERY_MS };
-        mono >= self.looked + every
+        let every = if scarce { CHECK_INTERVAL_SCARCE_MS } else { CHECK_INTERVAL_MS };
+        mono >= self.last_check + every
     }
 
-    /// Looks: `work` counts what the thread has ever done. Tells whether memory is to be given back:
-    /// once after each burst, or at every look where it is scarce.
-    pub fn look(&mut self, mono: u64, work: u64, scarce: bool) -> bool {
+    /// Performs an idle check and returns whether the thread should release its cached memory.
+    /// `work` is the thread's cumulative work counter.
+    ///
+    /// Returns true once after each burst. Under memory pressure (`scarce`), returns true at every
+    /// check if there is work since the last release.
+    pub fn check(&mut self, mono: u64, work: u64, scarce: bool) -> bool {
         let done = work.saturating_sub(self.work);
-        (self.looked, self.work) = (mono, work);
-        self.owes |= done > 0;
-        let gives = self.owes && (scarce || done <= CALM_WORK);
-        self.owes &= !gives;
-        gives
+        (self.last_check, self.work) = (mono, work);
+        self.release_pending |= done > 0;
+        let should_release = self.release_pending && (scarce || done <= IDLE_WORK_MAX);
+        self.release_pending &= !should_release;
+        should_release
     }
 }
 
-/// Gives back what this thread's allocator keeps and has no use for.
-pub fn give_back() {
+/// Returns the calling thread's cached free memory to the operating system.
+pub fn release_free_memory() {
     unsafe extern "C" {
         fn mi_collect(force: bool);
     }
-    // SAFETY: a function of the allocator that is linked in; it may be called at any time, and
-    // concerns memory that is free.
+    // SAFETY: mimalloc is linked in. `mi_collect` may be called at any time and affects only free
+    // memory.
     unsafe { mi_collect(true) }
 }
 
@@ -151,7 +158,7 @@ mod tests {
         for size in (1..5_000).chain([65_536, 1 << 20]) {
             for align in [1, 2, 4, 8, 16, 32, 64].into_iter().filter(|align| *align <= size) {
                 let layout = Layout::from_size_align(size, align).unwrap();
-                // SAFETY: a block is freed once, with the layout that it has then.
+                // SAFETY: each block is freed once, with its current layout.
                 let (address, usable, zero) = unsafe {
                     let block = Allocator.alloc_zeroed(layout);
                     let zero = (0..size).all(|at| *block.add(at) == 0);
@@ -167,14 +174,17 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_given_back_once_after_a_burst() {
-        let mut calm = Calm::default();
-        assert!(!calm.is_due(LOOK_EVERY_MS - 1, false) && calm.is_due(LOOK_EVERY_MS, false));
-        assert!(!calm.look(5_000, 0, false), "nothing was done");
-        assert!(!calm.look(10_000, 100_000, false), "the burst goes on");
-        assert!(calm.look(15_000, 100_010, false), "a trickle is calm");
-        assert!(!calm.look(20_000, 100_010, false), "nothing more was done");
-        assert!(calm.is_due(21_000, true) && !calm.is_due(20_999, true));
-        assert!(calm.look(21_000, 200_000, true), "it is scarce");
+    fn memory_is_released_once_after_a_burst() {
+        let mut detector = IdleDetector::default();
+        assert!(
+            !detector.is_due(CHECK_INTERVAL_MS - 1, false)
+                && detector.is_due(CHECK_INTERVAL_MS, false)
+        );
+        assert!(!detector.check(5_000, 0, false), "nothing was done");
+        assert!(!detector.check(10_000, 100_000, false), "the burst goes on");
+        assert!(detector.check(15_000, 100_010, false), "a trickle is calm");
+        assert!(!detector.check(20_000, 100_010, false), "nothing more was done");
+        assert!(detector.is_due(21_000, true) && !detector.is_due(20_999, true));
+        assert!(detector.check(21_000, 200_000, true), "it is scarce");
     }
 }

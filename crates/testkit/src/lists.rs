@@ -1,10 +1,10 @@
-//! What the simulator's partitions hold: lists of tags, one for each key.
+//! The simulator's state machine, in which each key holds a list of request tags.
 //!
-//! Every request that writes appends its own tag, so that a list tells the order of requests, and a
-//! reply that shows a list tells what its request has seen.
+//! Every writing request appends its own tag. A list therefore records the order of the writes, and
+//! a list in a reply shows which writes that request observed.
 
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
-use quorate_batch::machine::{Answered, Machine, Scope};
+use quorate_batch::machine::{Answered, Scope, StateMachine};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, OpCode, OpHead};
 use quorate_store::tables::Access;
@@ -14,43 +14,46 @@ use quorate_store::tables::{KeyHasher, Tables};
 pub const READ: OpCode = OpCode(0);
 /// Appends the request's tag to each key's list.
 pub const APPEND: OpCode = OpCode(1);
-/// Appends if the keys' lists are of even length in all: its outcome needs every key.
+/// Appends if the total length of the keys' lists is even, so the outcome depends on every key.
 pub const APPEND_IF_EVEN: OpCode = OpCode(2);
-/// The same, but the first key is only read.
+/// Works like [`APPEND_IF_EVEN`], but only reads the first key.
 pub const APPEND_REST_IF_EVEN: OpCode = OpCode(3);
-/// Answers with the version of a key that is watched from now on.
+/// Starts watching a key and returns its version.
 pub const WATCH: OpCode = OpCode(4);
-/// Reads the first key and appends to the others, whatever they hold. A request only: its operations
-/// are [`READ`] and [`APPEND`].
+/// Reads the first key and unconditionally appends to the other keys. This is only a request code:
+/// it runs as [`READ`] and [`APPEND`] operations.
 pub const READ_AND_APPEND: OpCode = OpCode(5);
-/// Appends, and has the whole of each partition to itself. A request over several partitions only: its
-/// operations are [`APPEND`].
-pub const APPEND_ALONE: OpCode = OpCode(7);
-/// Gives a key [`TO_LIVE_MS`] to live. For schedules that are written for it: what has expired is
-/// missing in the order of the others.
+/// Appends while holding an exclusive lock on each whole partition. This is only a multi-partition
+/// request code: it runs as [`APPEND`] operations.
+pub const APPEND_EXCLUSIVE: OpCode = OpCode(7);
+/// Sets a key's time to live to [`TTL_MS`]. Only for dedicated scenarios, because expiry erases
+/// the list that records the order of other requests.
 pub const EXPIRE: OpCode = OpCode(6);
 /// The time to live that [`EXPIRE`] sets.
-pub const TO_LIVE_MS: u64 = 500;
+pub const TTL_MS: u64 = 500;
 
-/// As [`APPEND_IF_EVEN`], but the keys are asked for their lists, and appended to where they lie. A request
-/// over several partitions only.
-pub const ASK_IF_EVEN: OpCode = OpCode(8);
+/// Works like [`APPEND_IF_EVEN`], but first reads the lists, then sends an append to each key's
+/// partition. Only for multi-partition requests.
+pub const CONDITIONAL_IF_EVEN: OpCode = OpCode(8);
 
-/// Appends in a transaction, also where there is one partition only. Its operations are [`APPEND`].
+/// Appends in a transaction, even if all keys are in one partition. Runs as [`APPEND`] operations.
 pub const APPEND_IN_TXN: OpCode = OpCode(9);
-/// The same, as the parts of one operation: it ends by a decision.
+/// Works like [`APPEND_IN_TXN`], but as one operation that fails entirely if any part fails. The
+/// transaction therefore ends with an explicit decision.
 pub const APPEND_AS_ONE: OpCode = OpCode(10);
-/// Appends as a script does: it locks one key after the other, and answers by what it was shown of them.
+/// Appends like a Lua script: locks the keys one at a time, and builds the reply from the values
+/// read under the locks.
 pub const APPEND_STEPWISE: OpCode = OpCode(11);
 
-/// The reply of an operation that was not carried out. None of these says so by itself.
+/// The reply of an operation that was not executed. No operation in this module returns it by
+/// itself.
 pub const FAILED: &[u8] = b"failed";
 
-/// Lists of tags: what the simulator's partitions run.
+/// The state machine of tag lists that the simulator's partitions run.
 #[derive(Debug)]
 pub struct Lists;
 
-impl Machine for Lists {
+impl StateMachine for Lists {
     fn knows(code: OpCode) -> bool {
         code.0 <= 4 || code == EXPIRE
     }
@@ -89,7 +92,7 @@ impl Machine for Lists {
         };
         let length: usize = (0..keys.len()).map(|index| list(tables, index).len() / 4).sum();
         if op.head.code == EXPIRE {
-            let at = Millis(now.0 + TO_LIVE_MS);
+            let at = Millis(now.0 + TTL_MS);
             tables.set_expiry(table, hashes[0], &keys[0], Some(at));
         }
         let append = match op.head.code {
@@ -115,7 +118,7 @@ impl Machine for Lists {
         follows: &mut dyn FnMut(OpHead, &[&[u8]]),
     ) {
         let tag = op.args.get(op.args.len() - 1);
-        // Of each key: the word that tells it, the length of its list, and the list.
+        // For each key, a reply contains the key's 32-bit id, the list's length and the list.
         let lists = answers.iter().flat_map(|answer| {
             let mut rest = answer.reply;
             std::iter::from_fn(move || {
@@ -160,12 +163,12 @@ pub fn hasher() -> KeyHasher {
     KeyHasher::new(1)
 }
 
-/// What a reply tells a key by.
-pub fn key_word(key: usize) -> u32 {
+/// Returns the 32-bit id that identifies a key in replies.
+pub fn key_id(key: usize) -> u32 {
     hasher().hash(&key_name(key)) as u32
 }
 
-/// One operation on some keys of a partition.
+/// Builds a batch with one operation on `keys`, which belong to `partition`.
 pub fn batch(code: OpCode, partition: PartitionId, keys: &[usize], tag: u32) -> Batch {
     let names: Vec<Vec<u8>> = keys.iter().map(|key| key_name(*key)).collect();
     let tag = tag.to_le_bytes();
@@ -180,7 +183,7 @@ pub fn batch(code: OpCode, partition: PartitionId, keys: &[usize], tag: u32) -> 
     batch
 }
 
-/// The share of a partition in a [`READ_AND_APPEND`].
+/// Builds one partition's part of a [`READ_AND_APPEND`] request.
 pub fn read_and_append(id: PartitionId, read: usize, keys: &[usize], tag: u32) -> Batch {
     let (read, appended): (Vec<usize>, Vec<usize>) = keys.iter().partition(|key| **key == read);
     let mut ops = Batch::new();

@@ -1,18 +1,18 @@
-//! `--role admin`: how a cluster is, and what its operator may do about it.
+//! `--role admin`: cluster status and operator actions.
 //!
-//! What is told comes over HTTP (`/status`); what changes something goes as a command to the
-//! client port (`CLUSTER TRANSFER`, `CLUSTER SNAPSHOT`, `CLUSTER BACKUP`).
+//! The tool reads status over HTTP (`/status`). It makes changes by sending commands to the client
+//! port (`CLUSTER TRANSFER`, `CLUSTER SNAPSHOT`, `CLUSTER BACKUP`).
 
-mod asker;
 mod availability;
 mod backup;
-mod copies;
 #[cfg(test)]
 mod fake;
 mod functions;
 mod image;
 mod manifest;
+mod replicas;
 mod restore;
+mod retry;
 mod show;
 mod tables;
 mod verify;
@@ -26,108 +26,112 @@ use quorate_base::ids::TABLES;
 use quorate_config::{Config, Secret};
 use quorate_resp::Value;
 use quorate_transport::dial::Dialler;
-use restore::Held;
+use restore::ExistingKeys;
 use serde_json::Value as Json;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// How long a node may take to answer over HTTP.
-const HTTP_PATIENCE: Duration = Duration::from_secs(3);
+/// The timeout for HTTP requests to a node.
+const HTTP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A longer status is cut off: it is none.
+/// The maximum size of a `/status` response, in bytes. A longer one is truncated and fails to
+/// parse.
 const STATUS_BYTES_MAX: u64 = 64 << 20;
 
-/// How long a transfer may take before it is said not to have come about, and how often is looked.
-const TRANSFER_LOOKS: u32 = 100;
-const TRANSFER_LOOK: Duration = Duration::from_millis(50);
+/// The number of status polls before a leader transfer is reported as failed. `TRANSFER_POLL_INTERVAL` is
+/// the interval between them.
+const TRANSFER_POLLS_MAX: u32 = 100;
+const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Nodes of a local cluster that are tried.
+/// The number of HTTP ports probed to find a local cluster.
 const LOCAL_NODES: u16 = 9;
 
-/// Show how a cluster is, move leaders, back it up
+/// Show cluster status, transfer leadership, and back up or restore data
 #[derive(Debug, Parser)]
 #[command(name = "quorate --role admin", disable_version_flag = true)]
 struct Admin {
-    /// The cluster's file
+    /// Cluster configuration file
     #[arg(long, default_value = "cluster.yaml", value_name = "FILE", global = true)]
     config: PathBuf,
-    /// Instead of the file: the base of the ports of a local cluster
+    /// Base port of a local cluster, instead of a configuration file
     #[arg(long, value_name = "BASE", global = true)]
     port: Option<u16>,
-    /// With --port: where the cluster runs
+    /// Host of the local cluster, with --port
     #[arg(long, default_value = "127.0.0.1", global = true)]
     host: String,
     #[command(subcommand)]
-    verb: Verb,
+    verb: AdminCommand,
     #[command(flatten)]
     login: Login,
-    /// File with the token for HTTP, where there is no user or certificate to show
+    /// File containing the HTTP token, as an alternative to a user or a certificate
     #[arg(long, value_name = "FILE", global = true)]
     token_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
-    /// Nodes, partitions, leaders, lag, log sizes
+enum AdminCommand {
+    /// Show nodes, partitions, leaders, replication lag and log sizes
     Status {
-        /// As JSON: the /status of every node
+        /// Print the /status of every node as JSON
         #[arg(long)]
         json: bool,
-        /// Compare what the copies of each partition hold, by digests of the same moment
+        /// Check that the replicas of each partition match, by comparing digests taken at the same
+        /// log position
         #[arg(long, conflicts_with = "json")]
         verify: bool,
     },
-    /// Have a partition led by a node from now on, until the nodes are started again
+    /// Make a node the leader of a partition, until the nodes restart
     TransferLeader {
-        /// Which partition
+        /// Partition number
         partition: u16,
-        /// Which node: it must hold a copy
+        /// ID of the new leader, which must have a replica of the partition
         node: u16,
     },
-    /// Have every node make snapshots of what it holds, so that older log is dropped
+    /// Snapshot all partitions on all nodes, so that older log entries can be discarded
     Snapshot,
-    /// Write all keys of all tables, as they are at one moment, into a new directory
+    /// Write a point-in-time backup of all tables to a new directory
     Backup {
-        /// The directory
+        /// Directory for the backup; must be empty or not exist
         dir: PathBuf,
         /// Leave out these tables; their partitions may then be unavailable
         #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(..TABLES as i64))]
         skip_tables: Vec<u8>,
-        /// How long to try while nothing comes of it
+        /// Give up after this many seconds without progress
         #[arg(long, default_value_t = 60, value_name = "SECONDS")]
         patience: u16,
     },
-    /// Have a stopped node go on alone where a majority of the copies is lost for good
+    /// Force a stopped node to continue alone in partitions that have permanently lost their quorum
     Recover {
-        /// The node, which does not run; its data directory is on this machine
+        /// ID of the surviving node; it must be stopped, with its data directory on this machine
         #[arg(long, value_name = "ID")]
         node: u16,
-        /// The nodes whose data is lost for good
+        /// IDs of the nodes whose data is permanently lost
         #[arg(long, value_name = "ID,ID", required = true, value_delimiter = ',')]
         lost: Vec<u16>,
-        /// Do it; without this option it is only said what would be done and what it may cost
+        /// Perform the recovery; without this option, only print the plan and the possible data
+        /// loss
         #[arg(long)]
         accept_loss: bool,
     },
-    /// Put a backup's keys into a cluster, of whatever size
+    /// Restore a backup into a cluster of any size
     Restore {
-        /// The directory
+        /// Directory that contains the backup
         dir: PathBuf,
-        /// If the cluster holds keys, delete all of them first, once the backup was found whole
+        /// Delete all existing keys in the cluster first, after the backup has been verified
         #[arg(long)]
         force: bool,
-        /// Go on with a restore that has ended after so many keys
+        /// Resume an interrupted restore, skipping this many keys
         #[arg(long, value_name = "KEYS", conflicts_with = "force")]
         from: Option<u64>,
-        /// How long to try while nothing comes of it
+        /// Give up after this many seconds without progress
         #[arg(long, default_value_t = 60, value_name = "SECONDS")]
         patience: u16,
     },
 }
 
-/// The role's options.
+/// Returns the role's command-line definition.
 pub fn command() -> clap::Command {
     Admin::command()
 }
@@ -137,7 +141,7 @@ pub fn command() -> clap::Command {
 pub type Recover =
     fn(config: &Path, node: u16, lost: &[u16], accept_loss: bool) -> Result<(), String>;
 
-/// Runs the role.
+/// Runs the selected subcommand and returns the exit code.
 pub fn run(matches: &ArgMatches, recover: Recover) -> ExitCode {
     let admin = match Admin::from_arg_matches(matches) {
         Ok(admin) => admin,
@@ -146,65 +150,65 @@ pub fn run(matches: &ArgMatches, recover: Recover) -> ExitCode {
     match serve(&admin, recover) {
         Ok(()) => ExitCode::SUCCESS,
         Err(problem) => {
-            output::complain(&problem);
+            output::print_error(&problem);
             ExitCode::FAILURE
         }
     }
 }
 
 fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
-    if let Verb::Recover { node, lost, accept_loss } = &admin.verb {
+    if let AdminCommand::Recover { node, lost, accept_loss } = &admin.verb {
         return recover(&admin.config, *node, lost, *accept_loss);
     }
-    // The whole backup is looked at before any node is.
+    // Verify the whole backup before contacting any node.
     let verified = match &admin.verb {
-        Verb::Restore { dir, .. } => Some(restore::verify(dir)?),
+        AdminCommand::Restore { dir, .. } => Some(restore::verify(dir)?),
         _ => None,
     };
     let cluster = Cluster::find(admin)?;
     let seconds = |patience: &u16| Duration::from_secs((*patience).into());
     match &admin.verb {
-        Verb::Status { verify: true, .. } => verify::compare(cluster),
-        Verb::Status { json, .. } => show::status(&cluster, *json),
-        Verb::TransferLeader { partition, node } => transfer(&cluster, *partition, *node),
-        Verb::Snapshot => snapshot(&cluster),
-        // Done above: no node is asked.
-        Verb::Recover { .. } => Ok(()),
-        Verb::Backup { dir, skip_tables, patience } => {
+        AdminCommand::Status { verify: true, .. } => verify::compare(cluster),
+        AdminCommand::Status { json, .. } => show::status(&cluster, *json),
+        AdminCommand::TransferLeader { partition, node } => transfer(&cluster, *partition, *node),
+        AdminCommand::Snapshot => snapshot(&cluster),
+        // Handled above, because recovery contacts no node.
+        AdminCommand::Recover { .. } => Ok(()),
+        AdminCommand::Backup { dir, skip_tables, patience } => {
             backup::take(&cluster, dir, skip_tables, seconds(patience))
         }
-        Verb::Restore { force, from, patience, .. } => {
+        AdminCommand::Restore { force, from, patience, .. } => {
             let held = match (from, force) {
-                (Some(keys), _) => Held::Restored(*keys),
-                (None, true) => Held::Deleted,
-                (None, false) => Held::Refused,
+                (Some(keys), _) => ExistingKeys::Resume(*keys),
+                (None, true) => ExistingKeys::Delete,
+                (None, false) => ExistingKeys::Reject,
             };
             let Some(verified) = verified else { return Ok(()) };
-            verified.put_back(&cluster, held, seconds(patience))
+            verified.restore(&cluster, held, seconds(patience))
         }
     }
 }
 
-/// A node as the admin reaches it, and what it last said of itself.
+/// A node's addresses, the credentials for connecting to it, and its most recent status.
 #[derive(Clone, Default)]
 struct Node {
     id: u16,
     host: String,
     client: u16,
     http: u16,
-    /// For each of the two ports.
+    /// The dialler for the client port. `http_dialler` is the dialler for the HTTP port.
     dialler: Dialler,
-    web: Dialler,
-    /// A whole line of a request's head, or nothing.
+    http_dialler: Dialler,
+    /// The complete `authorization` header line, or an empty string.
     authorization: String,
     status: Option<Json>,
-    /// Why it has not told that, if it listens.
+    /// The error message, if the node is reachable but rejected the status request.
     refusal: Option<String>,
 }
 
 impl Node {
-    /// One without an address yet.
-    fn reached_by(admin: &Admin, login: &Login) -> Result<Node, String> {
+    /// Returns a template node that has credentials but no address.
+    fn with_credentials(admin: &Admin, login: &Login) -> Result<Node, String> {
         let dialler = login.dialler()?;
         let token = admin.token_file.clone().map(|file| Secret::File(file).read()).transpose();
         let authorization = match (token.map_err(|error| error.to_string())?, &dialler.login) {
@@ -217,11 +221,11 @@ impl Node {
             }
             (None, None) => String::new(),
         };
-        Ok(Node { web: dialler.clone(), dialler, authorization, ..Node::default() })
+        Ok(Node { http_dialler: dialler.clone(), dialler, authorization, ..Node::default() })
     }
 
-    fn look(&mut self) {
-        (self.status, self.refusal) = match status_of(self) {
+    fn refresh_status(&mut self) {
+        (self.status, self.refusal) = match fetch_status(self) {
             Ok(status) => (Some(status), None),
             Err(error) if error.kind() == std::io::ErrorKind::Other => {
                 let options = "get in by --user and --password-file, or by --token-file with the \
@@ -239,7 +243,7 @@ impl Node {
     }
 }
 
-/// A cluster, as far as its nodes answer.
+/// A cluster's name and nodes. Nodes that did not respond have no status.
 struct Cluster {
     name: String,
     nodes: Vec<Node>,
@@ -249,18 +253,18 @@ impl Cluster {
     fn find(admin: &Admin) -> Result<Cluster, String> {
         let mut cluster = match admin.port {
             Some(base) => {
-                Cluster::local(&admin.host, base, &Node::reached_by(admin, &admin.login)?)?
+                Cluster::local(&admin.host, base, &Node::with_credentials(admin, &admin.login)?)?
             }
-            None => Cluster::of_file(admin)?,
+            None => Cluster::from_config(admin)?,
         };
-        cluster.nodes.iter_mut().for_each(Node::look);
+        cluster.nodes.iter_mut().for_each(Node::refresh_status);
         match cluster.nodes.iter().any(|node| node.status.is_some()) {
             true => {
                 cluster
                     .nodes
                     .iter()
                     .filter_map(|node| node.refusal.as_deref())
-                    .for_each(super::output::tell);
+                    .for_each(super::output::eprint_line);
                 Ok(cluster)
             }
             false => {
@@ -271,11 +275,11 @@ impl Cluster {
         }
     }
 
-    fn of_file(admin: &Admin) -> Result<Cluster, String> {
+    fn from_config(admin: &Admin) -> Result<Cluster, String> {
         let config = Config::load(&admin.config).map_err(|error| {
             format!("{error}; name another file with --config, or a local cluster with --port BASE")
         })?;
-        let any = Node::reached_by(admin, &admin.login.within(&config))?;
+        let any = Node::with_credentials(admin, &admin.login.with_cluster_ca(&config))?;
         let node = |node: &quorate_config::Node| {
             let (client, speaks_tls) = client_port(&config, node);
             let mut node = Node {
@@ -285,10 +289,10 @@ impl Cluster {
                 http: node.http,
                 ..any.clone()
             };
-            // With --tls nothing goes in the clear, whatever the file says.
+            // With --tls, never use plaintext, regardless of the configuration file.
             if let Some(tls) = config.security.tls.as_ref().filter(|_| !admin.login.wants_tls()) {
                 node.dialler.tls.take_if(|_| !speaks_tls);
-                node.web.tls.take_if(|_| !tls.http);
+                node.http_dialler.tls.take_if(|_| !tls.http);
             }
             node
         };
@@ -296,12 +300,13 @@ impl Cluster {
         Ok(Cluster { name: config.cluster().to_owned(), nodes })
     }
 
-    /// Any node that answers names the others.
+    /// Finds a local cluster by probing HTTP ports. The first node that responds supplies the list
+    /// of nodes.
     fn local(host: &str, base: u16, any: &Node) -> Result<Cluster, String> {
         let mut ports = (1..=LOCAL_NODES).filter_map(|node| base.checked_add(200 + node));
         let found = ports.find_map(|http| {
             let mut node = Node { host: host.to_owned(), http, ..any.clone() };
-            node.look();
+            node.refresh_status();
             node.status.map(Ok).or(node.refusal.map(Err))
         });
         let Some(status) = found.transpose()? else {
@@ -330,19 +335,19 @@ impl Cluster {
         Ok(Cluster { name, nodes: nodes.collect() })
     }
 
-    /// Asks every node that answers; tells how many said what number.
-    fn ask_all(&self, words: &[&str]) -> Result<Vec<(u16, i64)>, String> {
-        let mut told = Vec::new();
+    /// Sends a command to every responding node, and returns each node's ID with its integer reply.
+    fn call_all(&self, args: &[&str]) -> Result<Vec<(u16, i64)>, String> {
+        let mut replies = Vec::new();
         for node in self.nodes.iter().filter(|node| node.status.is_some()) {
-            match ask(&mut node.link()?, words)? {
-                Value::Int(number) => told.push((node.id, number)),
-                other => return Err(format!("node {}: {}", node.id, said(&other))),
+            match call(&mut node.link()?, args)? {
+                Value::Int(number) => replies.push((node.id, number)),
+                other => return Err(format!("node {}: {}", node.id, unexpected_reply(&other))),
             }
         }
-        Ok(told)
+        Ok(replies)
     }
 
-    /// The leader of a partition: the node that says so of itself in the latest term.
+    /// Returns the leader of a partition: the node that claims leadership in the highest term.
     fn leader(&self, partition: u16) -> Option<u16> {
         let replicas = self.nodes.iter().filter_map(|node| {
             let replicas = node.status.as_ref()?["replicas"].as_array()?;
@@ -353,31 +358,31 @@ impl Cluster {
     }
 }
 
-/// Asks for one thing, in words.
-fn ask(link: &mut Link, words: &[&str]) -> Result<Value, String> {
-    let words: Vec<Vec<u8>> = words.iter().map(|word| word.as_bytes().to_vec()).collect();
-    link.send(&words).and_then(|()| link.receive()).map_err(|error| error.to_string())
+/// Sends one command and returns its reply.
+fn call(link: &mut Link, args: &[&str]) -> Result<Value, String> {
+    let args: Vec<Vec<u8>> = args.iter().map(|word| word.as_bytes().to_vec()).collect();
+    link.send(&args).and_then(|()| link.receive()).map_err(|error| error.to_string())
 }
 
-/// Prints what the operator asked for, and ends the line.
+/// Prints a line of the result to standard output.
 fn show(text: &str) -> Result<(), String> {
-    output::print_line(text).map_err(|error| format!("{}: {error}", output::NOT_WRITTEN))
+    output::print_line(text).map_err(|error| format!("{}: {error}", output::WRITE_FAILED))
 }
 
-/// The beginning of a key, as far as it can be shown.
+/// Returns the first 100 bytes of a key as text, for use in messages.
 fn show_key(key: &[u8]) -> String {
     const SHOWN_MAX: usize = 100;
     String::from_utf8_lossy(&key[..key.len().min(SHOWN_MAX)]).into_owned()
 }
 
-fn said(value: &Value) -> String {
+fn unexpected_reply(value: &Value) -> String {
     match value {
         Value::Error(error) | Value::Simple(error) => error.clone(),
         _ => "an answer of the wrong kind".into(),
     }
 }
 
-/// Whether a node can lead a partition: what is wrong is said at once.
+/// Checks that a node can lead a partition, so that an impossible transfer fails immediately.
 fn check_transfer(cluster: &Cluster, partition: u16, node: u16) -> Result<(), String> {
     let ids = |ids: &mut dyn Iterator<Item = u64>| -> String {
         ids.map(|id| id.to_string()).collect::<Vec<_>>().join(", ")
@@ -405,7 +410,7 @@ fn check_transfer(cluster: &Cluster, partition: u16, node: u16) -> Result<(), St
     Ok(())
 }
 
-/// The partitions of which a node holds a copy, as it says.
+/// Returns the partitions of which `node` has a replica, according to its status.
 fn held(node: &Node) -> impl Iterator<Item = u64> {
     let status = node.status.as_ref();
     let replicas = status.and_then(|status| status["replicas"].as_array());
@@ -415,15 +420,15 @@ fn held(node: &Node) -> impl Iterator<Item = u64> {
 fn transfer(cluster: &Cluster, partition: u16, node: u16) -> Result<(), String> {
     check_transfer(cluster, partition, node)?;
     let before = cluster.leader(partition);
-    let words = ["CLUSTER", "TRANSFER", &partition.to_string(), &node.to_string()];
-    // All of them are to know which node to prefer; one hands over.
-    cluster.ask_all(&words)?;
+    let args = ["CLUSTER", "TRANSFER", &partition.to_string(), &node.to_string()];
+    // Every node must learn the preferred leader, although only the current leader transfers.
+    cluster.call_all(&args)?;
     let Some(new) = cluster.nodes.iter().find(|one| one.id == node) else {
         return Err(format!("there is no node {node}"));
     };
     let mut after = Cluster { name: cluster.name.clone(), nodes: vec![new.clone()] };
-    for _ in 0..TRANSFER_LOOKS {
-        after.nodes.iter_mut().for_each(Node::look);
+    for _ in 0..TRANSFER_POLLS_MAX {
+        after.nodes.iter_mut().for_each(Node::refresh_status);
         if after.leader(partition) == Some(node) {
             let was = match before {
                 Some(before) if before != node => format!(", which node {before} led"),
@@ -432,14 +437,14 @@ fn transfer(cluster: &Cluster, partition: u16, node: u16) -> Result<(), String> 
             let text = format!("node {node} leads partition {partition}{was}");
             return show(&text);
         }
-        std::thread::sleep(TRANSFER_LOOK);
+        std::thread::sleep(TRANSFER_POLL_INTERVAL);
     }
     Err(format!("node {node} does not lead partition {partition} yet: see the status"))
 }
 
 fn snapshot(cluster: &Cluster) -> Result<(), String> {
     let mut lines = Vec::new();
-    for (node, count) in cluster.ask_all(&["CLUSTER", "SNAPSHOT"])? {
+    for (node, count) in cluster.call_all(&["CLUSTER", "SNAPSHOT"])? {
         lines.push(format!(
             "node {node} makes snapshots of {count} partitions, one after the other"
         ));
@@ -447,10 +452,10 @@ fn snapshot(cluster: &Cluster) -> Result<(), String> {
     show(&lines.join("\n"))
 }
 
-/// What a node says of itself.
-fn status_of(node: &Node) -> std::io::Result<Json> {
+/// Fetches a node's `/status`.
+fn fetch_status(node: &Node) -> std::io::Result<Json> {
     let Node { host, authorization, .. } = node;
-    let mut stream = node.web.connect(host, node.http, HTTP_PATIENCE)?;
+    let mut stream = node.http_dialler.connect(host, node.http, HTTP_TIMEOUT)?;
     let request =
         format!("GET /status HTTP/1.1\r\nhost: {host}\r\n{authorization}connection: close\r\n\r\n");
     stream.write_all(request.as_bytes())?;

@@ -1,7 +1,7 @@
-//! `--role bench`: a load on any server that speaks RESP, and a report of how it was borne.
+//! `--role bench`: generates load on any RESP server and reports throughput and latency.
 //!
-//! The rows of the CSV go out as their seconds end, so a run can be watched, and one that is
-//! interrupted leaves what it saw. The summary covers the whole run.
+//! A CSV row is written at the end of each second, so a run can be watched live and an interrupted
+//! run keeps its data. The summary covers the whole run.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -16,75 +16,75 @@ use serde::Serialize;
 use super::login::Login;
 use super::output;
 use quorate_loadgen::requests::{KEY_SIZE_MIN, KEYS_MAX, Kind, Mix, Pattern, Workload};
-use quorate_loadgen::tally::Tally;
+use quorate_loadgen::stats::LoadStats;
 use quorate_loadgen::{Load, LoadError, Outcome, Until};
 use quorate_transport::dial::Dialler;
 
 mod chart;
 
-/// Put a load on a server that speaks the Redis protocol, and report how it bore it
+/// Benchmark a server that speaks the Redis protocol
 #[derive(Debug, Parser)]
 #[command(name = "quorate --role bench", disable_version_flag = true)]
 struct Bench {
-    /// Server to ask, when no --target is given
+    /// Server host, if no --target is given
     #[arg(long, default_value = "127.0.0.1")]
     host: String,
-    /// Its client port
+    /// Server port
     #[arg(long, default_value_t = 7001)]
     port: u16,
-    /// Server to ask; repeat it to deal the connections to several in turn
+    /// Server address; repeat to distribute the connections round-robin over several servers
     #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["host", "port"])]
     target: Vec<String>,
-    /// Connections
+    /// Number of connections
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     clients: u32,
-    /// Threads that share the connections
+    /// Number of threads that share the connections
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     threads: u32,
-    /// Requests a connection sends in one write before it awaits their replies
+    /// Requests that a connection sends in one write before waiting for their replies
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pipeline: u32,
-    /// Follow each write of requests by a WAIT for this many replicas, and await its reply too
+    /// Follow each pipeline with a WAIT for this many replicas, and wait for its reply too
     #[arg(long, value_name = "REPLICAS", default_value_t = 0, hide_default_value = true)]
     wait: u32,
-    /// Keys to draw from, uniformly
+    /// Number of distinct keys, chosen uniformly at random
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=KEYS_MAX))]
     keys: u64,
-    /// Bytes of a key
+    /// Key size in bytes
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(KEY_SIZE_MIN as i64..=65_536))]
     key_size: u32,
-    /// Bytes of a value
+    /// Value size in bytes
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(0..=1_048_576))]
     value_size: u32,
-    /// Kinds of requests and their weights: get, set, multiput (MSET), multiget (MGET)
+    /// Request types and their weights: get, set, multiput (MSET), multiget (MGET)
     #[arg(long, default_value = "get:50,set:50", value_name = "KIND:WEIGHT,..")]
     mix: Mix,
-    /// Ask this in place of a mix: {100} is a number below 100, {} counts the requests, and the word ;
-    /// parts the commands of one request
+    /// Send this command instead of a mix: {100} is a random number below 100, {} is a request
+    /// counter, and a standalone ; separates the commands of one request
     #[arg(long, value_name = "WORDS", conflicts_with_all = ["mix", "prefill"])]
     command: Option<Pattern>,
-    /// Keys in a multiput or multiget
+    /// Keys per multiput or multiget
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=1000))]
     multi: u16,
-    /// How long to ask: 10s, 500ms, 2m
+    /// Length of the run, such as 10s, 500ms or 2m
     #[arg(long, default_value = "10s", value_parser = parse_duration)]
     duration: Duration,
-    /// How often to ask, instead of how long
+    /// Stop after this many requests instead of after --duration
     #[arg(long, value_name = "N", conflicts_with = "duration", value_parser = clap::value_parser!(u64).range(1..))]
     requests: Option<u64>,
-    /// How long to ask before anything is counted
+    /// Length of the warm-up, which is not measured
     #[arg(long, default_value = "0s", value_parser = parse_duration)]
     warmup: Duration,
-    /// Write every key once before
+    /// Write every key once before the run
     #[arg(long)]
     prefill: bool,
-    /// What all draws follow from: the same seed asks the same
+    /// Random seed; the same seed produces the same requests
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Write a row for each whole second to this file; - is standard output
+    /// Write one CSV row per second to this file; - is standard output
     #[arg(long, value_name = "FILE")]
     csv: Option<PathBuf>,
-    /// Draw the seconds into this file
+    /// Write a chart of throughput and latency over time to this SVG file
     #[arg(long, value_name = "FILE")]
     svg: Option<PathBuf>,
     /// Print the summary as one line of JSON on standard output
@@ -94,12 +94,12 @@ struct Bench {
     login: Login,
 }
 
-/// The role's options.
+/// Returns the role's command-line definition.
 pub fn command() -> clap::Command {
     Bench::command()
 }
 
-/// Runs the role with the options that [`command`] has matched.
+/// Runs the benchmark with the options parsed by [`command`], and returns the exit code.
 pub fn run(matches: &ArgMatches) -> ExitCode {
     let bench = match Bench::from_arg_matches(matches) {
         Ok(bench) => bench,
@@ -107,14 +107,14 @@ pub fn run(matches: &ArgMatches) -> ExitCode {
     };
     match bench.run() {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => error.end(),
+        Err(error) => error.report(),
     }
 }
 
-/// One whole second, a row of the CSV and a point of the chart.
+/// The measurements for one full second: one CSV row and one point on the chart.
 #[derive(Clone, Debug)]
 struct Second {
-    /// When it ended, in seconds from the beginning.
+    /// The end of the interval, in seconds since the start of the run.
     time: u64,
     operations: u64,
     by_kind: Vec<(Kind, u64)>,
@@ -124,7 +124,7 @@ struct Second {
 }
 
 impl Second {
-    fn new(time: u64, tally: &Tally, kinds: &[Kind]) -> Self {
+    fn new(time: u64, tally: &LoadStats, kinds: &[Kind]) -> Self {
         Self {
             time,
             operations: tally.operations(),
@@ -136,7 +136,7 @@ impl Second {
     }
 }
 
-/// The whole run, as `--json` prints it.
+/// The totals for the whole run, as printed by `--json`.
 #[derive(Debug, Serialize)]
 struct Summary {
     seconds: f64,
@@ -199,7 +199,7 @@ impl Summary {
     }
 }
 
-/// Why there is no report.
+/// An error that prevents the benchmark from producing a report.
 #[derive(Debug)]
 enum BenchError {
     Load(LoadError),
@@ -211,14 +211,15 @@ enum BenchError {
 }
 
 impl BenchError {
-    /// Ends the role: quietly if the reader of its output went away.
-    fn end(&self) -> ExitCode {
+    /// Prints the error and returns the exit code. A closed output pipe counts as success and
+    /// prints nothing.
+    fn report(&self) -> ExitCode {
         match self {
             Self::Output(error) | Self::File(_, error) if output::is_closed(error) => {
                 ExitCode::SUCCESS
             }
             _ => {
-                output::tell(&format!("error: {self}"));
+                output::eprint_line(&format!("error: {self}"));
                 ExitCode::FAILURE
             }
         }
@@ -247,12 +248,12 @@ impl Bench {
         }
         let load =
             Load { dialler: self.login.dialler().map_err(BenchError::Login)?, ..self.load() };
-        let mut rows = self.csv.as_deref().map(Rows::create).transpose()?;
+        let mut rows = self.csv.as_deref().map(CsvWriter::create).transpose()?;
         load.probe().map_err(BenchError::Load)?;
         if self.prefill {
             let filled = load.fill().map_err(BenchError::Load)?;
             let seconds = filled.elapsed.as_secs_f64();
-            output::tell(&format!("wrote {} keys in {seconds:.2} s", self.keys));
+            output::eprint_line(&format!("wrote {} keys in {seconds:.2} s", self.keys));
         }
 
         let kinds = self.kinds_reported();
@@ -266,11 +267,11 @@ impl Bench {
             if self.svg.is_some() {
                 seconds.push(second);
             }
-            // A load whose rows cannot be read any more is of no use.
+            // Stop the run if its CSV can no longer be written.
             if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
         written?;
-        // Drawn before a failed run is reported: the seconds before the failure are what explains it.
+        // Draw the chart even if the run failed: the seconds before the failure help to explain it.
         if let Some(path) = &self.svg {
             chart::draw(path, &seconds)
                 .map_err(|error| BenchError::Chart(path.clone(), error.to_string()))?;
@@ -304,7 +305,8 @@ impl Bench {
         }
     }
 
-    /// The columns: readers of the CSV rely on the first three, asked or not.
+    /// Returns the request types that get a CSV column. The first three are always present, because
+    /// consumers of the CSV rely on them.
     fn kinds_reported(&self) -> Vec<Kind> {
         let mut kinds = vec![Kind::Get, Kind::Set, Kind::MultiPut];
         kinds.extend(Some(Kind::MultiGet).filter(|&kind| self.mix.has(kind)));
@@ -327,13 +329,13 @@ impl Bench {
     }
 }
 
-/// The CSV while it is written.
-struct Rows {
+/// A writer for the per-second CSV.
+struct CsvWriter {
     path: PathBuf,
     out: Box<dyn Write>,
 }
 
-impl Rows {
+impl CsvWriter {
     fn create(path: &Path) -> Result<Self, BenchError> {
         let out: Box<dyn Write> = if path == Path::new("-") {
             Box::new(io::stdout())
@@ -356,14 +358,14 @@ impl Rows {
         self.line(&format!("{time},{operations},{counts},{p50_micros},{p99_micros},{errors}"))
     }
 
-    /// One write a line, unbuffered: a reader of the file sees whole seconds.
+    /// Writes a line in one unbuffered write, so that a concurrent reader sees only complete rows.
     fn line(&mut self, text: &str) -> Result<(), BenchError> {
         let written = self.out.write_all(format!("{text}\n").as_bytes());
         written.map_err(|error| BenchError::File(self.path.clone(), error))
     }
 }
 
-/// Reads `10s`, `500ms`, `2m`; a bare number is seconds.
+/// Parses a duration such as `10s`, `500ms` or `2m`. A bare number means seconds.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
@@ -382,7 +384,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_make_sense() {
+    fn options_are_valid() {
         command().debug_assert();
     }
 
@@ -400,11 +402,11 @@ mod tests {
     fn the_csv_keeps_its_columns() -> io::Result<()> {
         let folder = tempfile::tempdir()?;
         let path = folder.path().join("seconds.csv");
-        let mut tally = Tally::default();
+        let mut tally = LoadStats::default();
         tally.record([3, 2, 1, 0, 0], Duration::from_micros(120));
         tally.record_errors(1, None);
         let kinds = [Kind::Get, Kind::Set, Kind::MultiPut];
-        let mut rows = Rows::create(&path).expect("a new file");
+        let mut rows = CsvWriter::create(&path).expect("a new file");
         rows.header(&kinds).and_then(|()| rows.row(&Second::new(1, &tally, &kinds))).expect("room");
         let written = std::fs::read_to_string(path)?;
         assert_eq!(

@@ -1,7 +1,8 @@
-//! `--role certs`: a small authority, and certificates for a cluster's nodes and clients.
+//! `--role certs`: creates a certificate authority (CA) and certificates for a cluster's nodes and
+//! clients.
 //!
-//! Run again, it keeps the authority and makes the others anew, with the names and the permissions that
-//! they had: that is how they are renewed.
+//! Running it again renews the certificates. It keeps the CA and reissues all other certificates,
+//! preserving their host names and the permissions of their key files.
 
 use super::output;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
@@ -23,47 +24,47 @@ use x509_parser::pem::parse_x509_pem;
 const DAY: Duration = Duration::from_secs(86_400);
 const AUTHORITY_DAYS: u32 = 3650;
 
-type Made<T> = Result<T, Box<dyn std::error::Error>>;
+type CertResult<T> = Result<T, Box<dyn std::error::Error>>;
 
-/// Make an authority, a certificate for each node of a cluster, and one for clients
+/// Create a certificate authority, a certificate for each node, and a client certificate
 #[derive(Debug, Parser)]
 #[command(name = "quorate --role certs", disable_version_flag = true)]
 struct Certs {
-    /// The folder for them. An authority that is there is kept, and the others are renewed
+    /// Output directory. An existing authority is reused, and all other certificates are renewed
     dir: PathBuf,
-    /// The cluster's file, for the hosts of its nodes
+    /// Cluster configuration file, which supplies the nodes' host names
     #[arg(long, default_value = "cluster.yaml", value_name = "FILE")]
     config: PathBuf,
-    /// Another name or address at which clients reach the nodes, such as a load balancer's. Without
-    /// any, a renewed certificate for the same host keeps its names
+    /// Additional name or address under which clients reach the nodes, such as a load balancer. If
+    /// omitted, a renewed certificate for the same host keeps its names
     #[arg(long, value_name = "HOST")]
     name: Vec<String>,
-    /// Make client-USER.crt too, which stands for this user over HTTP
+    /// Also create client-USER.crt, which authenticates as this user over HTTP
     #[arg(long, value_name = "USER")]
     client: Vec<String>,
-    /// For how long they are valid; a new authority is for ten years
+    /// Validity of the certificates in days; a new authority is valid for ten years
     #[arg(long, default_value_t = 825, value_parser = clap::value_parser!(u32).range(1..=AUTHORITY_DAYS as i64))]
     days: u32,
 }
 
-/// The role's options.
+/// Returns the role's command-line definition.
 pub fn command() -> clap::Command {
     Certs::command()
 }
 
-/// Runs the role.
+/// Creates or renews the certificates, and returns the exit code.
 pub fn run(matches: &ArgMatches) -> ExitCode {
     match Certs::from_arg_matches(matches).unwrap_or_else(|error| error.exit()).make() {
         Ok(()) => ExitCode::SUCCESS,
         Err(problem) => {
-            output::complain(&problem.to_string());
+            output::print_error(&problem.to_string());
             ExitCode::FAILURE
         }
     }
 }
 
 impl Certs {
-    fn make(&self) -> Made<()> {
+    fn make(&self) -> CertResult<()> {
         let config = Config::load(&self.config)
             .map_err(|error| format!("{error}; --config names the cluster's file"))?;
         let dir = self.dir.display();
@@ -75,13 +76,14 @@ impl Certs {
                 hosts.push("localhost".into());
             }
             if self.name.is_empty() {
-                // A node that has moved must not pass for its old host.
+                // Keep the old names only if the host is unchanged, so that a node that has moved
+                // cannot impersonate its old host.
                 let before = self.hosts_of(&format!("node-{}.crt", node.id));
                 hosts.extend(before.filter(|names| names.contains(&node.host)).unwrap_or_default());
             }
             hosts.sort_unstable();
             hosts.dedup();
-            // With a space it is no user's name.
+            // The subject contains a space, so it cannot match a user name.
             self.issue(
                 &format!("node-{}", node.id),
                 &format!("Quorate node {}", node.id),
@@ -106,8 +108,8 @@ impl Certs {
         ))?)
     }
 
-    /// The users that are to have a certificate, or have one.
-    fn users(&self) -> Made<BTreeSet<String>> {
+    /// Returns the users named by `--client` and the users that already have a certificate.
+    fn users(&self) -> CertResult<BTreeSet<String>> {
         let user = |file: fs::DirEntry| {
             Some(
                 file.file_name()
@@ -120,7 +122,7 @@ impl Certs {
         Ok(fs::read_dir(&self.dir)?.flatten().filter_map(user).chain(self.client.clone()).collect())
     }
 
-    /// The hosts that an earlier certificate names.
+    /// Returns the subject alternative names in an existing certificate.
     fn hosts_of(&self, file: &str) -> Option<Vec<String>> {
         let (_, pem) = parse_x509_pem(&fs::read(self.dir.join(file)).ok()?).ok()?;
         let host = |name: &GeneralName<'_>| match *name {
@@ -144,8 +146,8 @@ impl Certs {
         )
     }
 
-    /// Refuses an authority whose certificates would not be trusted for as long as they say.
-    fn check_authority(&self, certificate: &str, key: &KeyPair) -> Made<()> {
+    /// Rejects a CA that does not match its key, or that would expire before the new certificates.
+    fn check_authority(&self, certificate: &str, key: &KeyPair) -> CertResult<()> {
         let (_, pem) = parse_x509_pem(certificate.as_bytes())?;
         let parsed = pem.parse_x509()?;
         if parsed.public_key().subject_public_key.data != key.public_key_raw() {
@@ -161,7 +163,7 @@ impl Certs {
         Ok(())
     }
 
-    fn authority(&self, cluster: &str) -> Made<Issuer<'static, KeyPair>> {
+    fn authority(&self, cluster: &str) -> CertResult<Issuer<'static, KeyPair>> {
         let files = ["ca.crt", "ca.key"].map(|name| self.dir.join(name));
         if files.iter().any(|file| file.exists()) {
             let [certificate, key] = files.map(|file| {
@@ -181,14 +183,15 @@ impl Certs {
         Ok(Issuer::new(own, key))
     }
 
-    /// A certificate without hosts is a client's: it cannot pass for a node.
+    /// Issues a certificate and writes it with its key. Without `hosts` it is valid only for client
+    /// authentication, so it cannot impersonate a node.
     fn issue(
         &self,
         file: &str,
         subject: &str,
         hosts: Vec<String>,
         authority: &Issuer<'_, KeyPair>,
-    ) -> Made<()> {
+    ) -> CertResult<()> {
         let purposes =
             if hosts.is_empty() { vec![ClientAuth] } else { vec![ServerAuth, ClientAuth] };
         let (mut own, key) = (parameters(subject, hosts, self.days)?, KeyPair::generate()?);
@@ -199,11 +202,12 @@ impl Certs {
         self.write(file, &own.signed_by(&key, authority)?.pem(), &key)
     }
 
-    fn write(&self, name: &str, certificate: &str, key: &KeyPair) -> Made<()> {
+    fn write(&self, name: &str, certificate: &str, key: &KeyPair) -> CertResult<()> {
         let [public, secret] = ["crt", "key"].map(|end| self.dir.join(format!("{name}.{end}")));
         let before = fs::metadata(&secret);
         private::replace(&secret, key.serialize_pem().as_bytes())?;
-        // What a group may do is kept only together with the group.
+        // Restore the old permissions only if the old owner and group were restored. Otherwise a
+        // different group could gain access to the key.
         if let Ok(before) = before
             && chown(&secret, Some(before.uid()), Some(before.gid())).is_ok()
         {
@@ -214,11 +218,11 @@ impl Certs {
     }
 }
 
-fn parameters(subject: &str, hosts: Vec<String>, days: u32) -> Made<CertificateParams> {
+fn parameters(subject: &str, hosts: Vec<String>, days: u32) -> CertResult<CertificateParams> {
     let now = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(wall_clock().0);
     let mut parameters = CertificateParams::new(hosts)?;
     parameters.distinguished_name.push(DnType::CommonName, subject);
-    // The clock of a node may be behind this one.
+    // Backdate by one day, because a node's clock may be behind this machine's.
     (parameters.not_before, parameters.not_after) = (now - DAY, now + DAY * days);
     Ok(parameters)
 }

@@ -1,7 +1,7 @@
-//! `--role chat`: a chat server, a client of it for the terminal, or a load on it.
+//! `--role chat`: runs the chat server, its terminal client, or its load generator.
 //!
-//! The service is a crate of its own (`chat/`), which knows nothing of this one: it talks to the cluster as
-//! any application does. Here are its options.
+//! This module only defines the options. The service is a separate crate (`chat/`) that does not
+//! depend on this one and uses the cluster like any other application.
 
 use crate::bench::parse_duration;
 use crate::login::{Login, client_port};
@@ -9,7 +9,7 @@ use crate::output;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use log::LevelFilter;
 use quorate_base::error::{Error, Result};
-use quorate_chat::{Access, Load, Settings, Talk};
+use quorate_chat::{Access, Load, Settings, TerminalOptions};
 use quorate_config::{Config, host_and_port};
 use quorate_sys::clock::wall_clock;
 use std::io::{self, IsTerminal};
@@ -18,54 +18,54 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Where a chat server listens, if it is not told.
+/// The default listen address of the chat server.
 pub const LISTEN: &str = "127.0.0.1:8080";
 
-/// A table for who is here: what it is called in a configuration.
+/// The configured name of the table that stores user presence.
 const PRESENCE: &str = "presence";
 
-/// A chat server on a cluster; with --connect a client for the terminal; with --bench a load
+/// Run a chat server on a cluster, a terminal client (--connect), or a load test (--bench)
 #[derive(Debug, Parser)]
 #[command(name = "quorate --role chat", disable_version_flag = true)]
 struct Chat {
-    /// The cluster's file: the server connects to the nodes that it names
+    /// Cluster configuration file, which lists the nodes to connect to
     #[arg(long, default_value = "cluster.yaml", value_name = "FILE")]
     config: PathBuf,
-    /// Where browsers and other clients come
+    /// Address to listen on for browsers and other clients
     #[arg(long, default_value = LISTEN, value_name = "HOST:PORT")]
     listen: String,
-    /// How clients reach this server, if not there: http://HOST:PORT
+    /// URL under which clients reach this server, if different from --listen: http://HOST:PORT
     #[arg(long, value_name = "URL")]
     advertise: Option<String>,
-    /// Clients at a time
+    /// Maximum number of concurrent clients
     #[arg(long, default_value_t = 10_000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     connections: u32,
-    /// What a user may ask for in a second, about
+    /// Approximate limit on requests per second for each user
     #[arg(long, default_value = "50", value_name = "N")]
     calls: NonZeroU32,
-    /// After how many days a user has to log in again
+    /// Days until a user has to log in again
     #[arg(long, default_value_t = 30, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..=3650))]
     session: u32,
-    /// User of the cluster that the server logs in as
+    /// User name for logging in to the cluster
     #[arg(long, value_name = "NAME")]
     cluster_user: Option<String>,
-    /// File with its password; without it, it is taken from QUORATE_PASSWORD
+    /// File containing the cluster user's password; defaults to the value of QUORATE_PASSWORD
     #[arg(long, value_name = "FILE")]
     cluster_password_file: Option<PathBuf>,
-    /// Certificate to show to the cluster
+    /// Client certificate for connecting to the cluster
     #[arg(long, value_name = "FILE", requires = "cluster_key")]
     cluster_cert: Option<PathBuf>,
-    /// Its private key
+    /// Private key for --cluster-cert
     #[arg(long, value_name = "FILE", requires = "cluster_cert")]
     cluster_key: Option<PathBuf>,
-    /// How much to log: off, error, warn, info, debug, trace
+    /// Log level: off, error, warn, info, debug, trace
     #[arg(long, default_value = "info", value_name = "LEVEL")]
     log_level: LevelFilter,
 
-    /// Chat server to talk to, from the terminal; repeat it for others to go on with
+    /// Chat server to connect to; repeat to add fallback servers
     #[arg(long, value_name = "HOST:PORT", help_heading = "Talk from the terminal")]
     connect: Vec<String>,
-    /// Who you are
+    /// Your user name
     #[arg(
         long,
         value_name = "NAME",
@@ -73,29 +73,30 @@ struct Chat {
         help_heading = "Talk from the terminal"
     )]
     user: Option<String>,
-    /// File with the password; without it, it is asked for, or taken from QUORATE_CHAT_PASSWORD
+    /// File containing your password; otherwise it is read from QUORATE_CHAT_PASSWORD or prompted
+    /// for
     #[arg(long, value_name = "FILE", requires = "user", help_heading = "Talk from the terminal")]
     password_file: Option<PathBuf>,
-    /// Make the account first
+    /// Create the account first
     #[arg(long, requires = "user", help_heading = "Talk from the terminal")]
     register: bool,
-    /// Room to begin with
+    /// Room to open at startup
     #[arg(long, value_name = "ROOM", requires = "user", help_heading = "Talk from the terminal")]
     room: Option<String>,
 
-    /// Put people who talk on the servers of --connect, and report how they fare, as CSV
+    /// Simulate users on the --connect servers, and print the measurements as CSV
     #[arg(long, conflicts_with = "user", help_heading = "Measure")]
     bench: bool,
-    /// Send the same messages to the cluster of --config, without chat servers
+    /// Send the same messages directly to the cluster in --config, bypassing the chat servers
     #[arg(long, requires = "bench", conflicts_with = "connect", help_heading = "Measure")]
     straight: bool,
-    /// People, each with a connection
+    /// Number of simulated users, each with its own connection
     #[arg(long, default_value_t = 1_000, value_name = "N", requires = "bench", help_heading = "Measure", value_parser = clap::value_parser!(u32).range(1..=50_000))]
     clients: u32,
-    /// People in a room
+    /// Users per room
     #[arg(long, default_value_t = 10, value_name = "N", requires = "bench", help_heading = "Measure", value_parser = clap::value_parser!(u32).range(1..=5_000))]
     members: u32,
-    /// Other rooms, in which nobody talks
+    /// Number of additional rooms without traffic
     #[arg(
         long,
         default_value_t = 0,
@@ -104,23 +105,23 @@ struct Chat {
         help_heading = "Measure"
     )]
     idle_rooms: u32,
-    /// Messages a second, of all together
+    /// Total messages per second across all users
     #[arg(long, default_value_t = 3_000, value_name = "N", requires = "bench", help_heading = "Measure", value_parser = clap::value_parser!(u32).range(1..))]
     messages: u32,
-    /// Bytes of a message
+    /// Message size in bytes
     #[arg(long, default_value_t = 64, value_name = "BYTES", requires = "bench", help_heading = "Measure", value_parser = clap::value_parser!(u32).range(1..=16_000))]
     size: u32,
-    /// How long they talk: 10s, 2m
+    /// Length of the run, such as 10s or 2m
     #[arg(long, default_value = "10s", requires = "bench", help_heading = "Measure", value_parser = parse_duration)]
     duration: Duration,
 }
 
-/// The role's options.
+/// Returns the role's command-line definition.
 pub fn command() -> clap::Command {
     Chat::command()
 }
 
-/// Runs the role.
+/// Runs the server, the terminal client or the load test, and returns the exit code.
 pub fn run(matches: &ArgMatches) -> ExitCode {
     let options = match Chat::from_arg_matches(matches) {
         Ok(options) => options,
@@ -128,7 +129,7 @@ pub fn run(matches: &ArgMatches) -> ExitCode {
     };
     quorate_sys::process::raise_open_files_limit();
     let outcome = match (&options.user, options.connect.is_empty()) {
-        (Some(user), _) => talk(&options, user),
+        (Some(user), _) => run_terminal(&options, user),
         (None, true) if options.bench && !options.straight => {
             Err(Error::Arguments("--connect is missing: which chat servers?".into()))
         }
@@ -142,12 +143,12 @@ pub fn run(matches: &ArgMatches) -> ExitCode {
     }
 }
 
-/// What went wrong in the service, in its words.
+/// Wraps an error message from the chat crate.
 fn failed(problem: String) -> Error {
     Error::Io("chat".into(), io::Error::other(problem))
 }
 
-/// A chat server for a cluster, as it is without options.
+/// Returns the default chat server settings for a cluster.
 pub fn settings(config: &Config) -> Settings {
     let named = |name| config.tables().iter().find(|table| table.name.as_deref() == Some(name));
     let eventual = || config.tables().iter().find(|table| table.class.is_eventual());
@@ -167,14 +168,15 @@ pub fn settings(config: &Config) -> Settings {
     }
 }
 
-/// The same with what the options and the file say about getting in, once no node has refused that.
+/// Returns the default settings plus the credentials and TLS options. Tries a login first, and
+/// fails if a node rejects it.
 fn settings_with_access(options: &Chat, config: &Config) -> Result<Settings> {
     let (user, password_file) =
         (options.cluster_user.clone(), options.cluster_password_file.clone());
     let (cert, key) = (options.cluster_cert.clone(), options.cluster_key.clone());
     let mut login = Login { user, password_file, cert, key, ..Login::default() };
     if config.nodes().iter().any(|node| client_port(config, node).1) {
-        login = login.within(config);
+        login = login.with_cluster_ca(config);
     }
     let dialler = login.dialler().map_err(Error::Arguments)?;
     for node in config.nodes().iter().filter(|_| dialler.login.is_some() || dialler.tls.is_some()) {
@@ -188,7 +190,7 @@ fn settings_with_access(options: &Chat, config: &Config) -> Result<Settings> {
             {
                 return Err(failed(format!("node {}: {error}", node.id)));
             }
-            // It may be down for now.
+            // The node may be temporarily down, so try the next one.
             Err(_) => {}
         }
     }
@@ -222,7 +224,7 @@ fn serve(options: &Chat) -> Result<()> {
     .map_err(failed)
 }
 
-fn talk(options: &Chat, user: &str) -> Result<()> {
+fn run_terminal(options: &Chat, user: &str) -> Result<()> {
     let password = match (&options.password_file, std::env::var("QUORATE_CHAT_PASSWORD")) {
         (Some(file), _) => std::fs::read_to_string(file)
             .map_err(|error| Error::Io(format!("cannot read {}", file.display()), error))?
@@ -238,7 +240,7 @@ fn talk(options: &Chat, user: &str) -> Result<()> {
             return Err(Error::Arguments(missing.into()));
         }
     };
-    quorate_chat::talk(Talk {
+    quorate_chat::talk(TerminalOptions {
         servers: options.connect.clone(),
         user: user.to_owned(),
         password,
@@ -252,7 +254,7 @@ fn load(options: &Chat) -> Result<()> {
     let config = options.straight.then(|| Config::load(&options.config)).transpose()?;
     let measured = quorate_chat::load(&Load {
         servers: options.connect.clone(),
-        straight: config.map(|config| settings_with_access(options, &config)).transpose()?,
+        direct: config.map(|config| settings_with_access(options, &config)).transpose()?,
         clients: options.clients as usize,
         members: options.members as usize,
         idle_rooms: options.idle_rooms as usize,
@@ -261,7 +263,7 @@ fn load(options: &Chat) -> Result<()> {
         duration: options.duration,
     });
     measured.map_err(|problem| {
-        output::tell("no figures: the load did not run to its end");
+        output::eprint_line("no figures: the load did not run to its end");
         failed(problem)
     })
 }
@@ -271,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_here_is_kept_in_the_eventual_table() {
+    fn presence_uses_eventual_table() {
         let config = Config::local(3, 7000).unwrap();
         assert_eq!(settings(&config).tables, [0, 0]);
         let settings = settings(&config.with_carts());

@@ -1,8 +1,9 @@
-//! `--role client`: a small shell, where there is no redis-cli at hand.
+//! `--role client`: a small replacement for redis-cli.
 //!
-//! It speaks to any server of the Redis protocol and prints what redis-cli would print: one
-//! command from the arguments, or a line each from a terminal or a pipe. It differs on purpose in
-//! one thing: an error reply makes its exit status 1 without being asked to.
+//! The client works with any server that speaks the Redis protocol, and formats replies as
+//! redis-cli does. It runs one command from its arguments, or one command per line from a terminal
+//! or a pipe. There is one deliberate difference: an error reply sets the exit status to 1 by
+//! default.
 
 pub(super) mod link;
 mod print;
@@ -13,7 +14,7 @@ use super::output;
 use clap::{ArgAction, ArgMatches, CommandFactory, FromArgMatches, Parser};
 use link::Link;
 use print::Style;
-use quorate_commands::acl::public_words;
+use quorate_commands::acl::public_arg_count;
 use quorate_commands::argv::ArgvBuf;
 use quorate_resp::request::split_line;
 use rustyline::error::ReadlineError;
@@ -24,32 +25,33 @@ use std::io::{self, BufRead, IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// How many lines the history keeps.
+/// The maximum number of lines in the history.
 const HISTORY_LINES: usize = 1000;
 
-/// Where the history lies, in the home directory. `QUORATE_HISTORY` names another file.
+/// The name of the history file in the home directory. `QUORATE_HISTORY` overrides the path.
 const HISTORY_FILE: &str = ".quorate_history";
 
-/// Ask a server that speaks the Redis protocol: one command, or lines from a terminal or a pipe
+/// Send commands to a server that speaks the Redis protocol, from the arguments, a terminal or a
+/// pipe
 #[derive(Debug, Parser)]
 #[command(name = "quorate --role client", disable_version_flag = true, disable_help_flag = true)]
-struct Ask {
-    /// Server to ask
+struct ShellOptions {
+    /// Server host
     #[arg(short = 'h', long, default_value = "127.0.0.1")]
     host: String,
-    /// Its client port
+    /// Server port
     #[arg(short, long, default_value_t = 7001)]
     port: u16,
-    /// Table to begin with, as SELECT counts
+    /// Number of the table to select at startup
     #[arg(short = 'n', long, default_value_t = 0)]
     table: u32,
-    /// Speak RESP3
+    /// Use RESP3
     #[arg(short = '3')]
     resp3: bool,
-    /// Print replies bare, as is done when the output is no terminal
+    /// Print raw replies (the default if the output is not a terminal)
     #[arg(long, conflicts_with = "no_raw")]
     raw: bool,
-    /// Print replies for people, even when the output is no terminal
+    /// Print formatted replies even if the output is not a terminal
     #[arg(long)]
     no_raw: bool,
     /// Print this help
@@ -62,44 +64,45 @@ struct Ask {
     login: Login,
 }
 
-/// The role's options.
+/// Returns the role's command-line definition.
 pub fn command() -> clap::Command {
-    Ask::command()
+    ShellOptions::command()
 }
 
-/// Runs the role.
+/// Runs the client and returns the exit code.
 pub fn run(matches: &ArgMatches) -> ExitCode {
-    let ask = match Ask::from_arg_matches(matches) {
-        Ok(ask) => ask,
+    let options = match ShellOptions::from_arg_matches(matches) {
+        Ok(options) => options,
         Err(error) => error.exit(),
     };
-    let bare = ask.raw || !(ask.no_raw || io::stdout().is_terminal());
+    let bare = options.raw || !(options.no_raw || io::stdout().is_terminal());
     let style = if bare { Style::Raw } else { Style::Terminal };
-    let link = match ask.login.dialler() {
-        Ok(dialler) => Link::new(ask.host, ask.port, dialler),
+    let link = match options.login.dialler() {
+        Ok(dialler) => Link::new(options.host, options.port, dialler),
         Err(problem) => {
-            output::complain(&problem);
+            output::print_error(&problem);
             return ExitCode::FAILURE;
         }
     };
-    let mut shell = Shell::new(link, ask.table, ask.resp3, style);
-    let outcome = if !ask.argv.is_empty() {
-        let argv: Vec<Vec<u8>> = ask.argv.into_iter().map(OsString::into_encoded_bytes).collect();
+    let mut shell = Shell::new(link, options.table, options.resp3, style);
+    let outcome = if !options.argv.is_empty() {
+        let argv: Vec<Vec<u8>> =
+            options.argv.into_iter().map(OsString::into_encoded_bytes).collect();
         shell.command(&argv).map(drop)
     } else if io::stdin().is_terminal() {
-        converse(&mut shell).map(|()| shell.forgive())
+        run_interactive(&mut shell).map(|()| shell.clear_failure())
     } else {
         read_lines(&mut shell)
     };
     match outcome {
         Ok(()) if !shell.failed() => ExitCode::SUCCESS,
         Ok(()) => ExitCode::FAILURE,
-        // Lines that were not run yet are not run: a reader that went away did not see them all.
+        // A closed pipe counts as a failure here, because the remaining commands were not run.
         Err(error) => output::failed(&error, ExitCode::FAILURE),
     }
 }
 
-/// Runs the lines of a pipe or a file, until it ends or the server is gone.
+/// Runs commands from a pipe or a file until the input ends or the connection is lost.
 fn read_lines(shell: &mut Shell) -> io::Result<()> {
     let mut input = io::stdin().lock();
     let mut line = Vec::new();
@@ -115,8 +118,8 @@ fn read_lines(shell: &mut Shell) -> io::Result<()> {
     }
 }
 
-/// Runs the lines that a person types.
-fn converse(shell: &mut Shell) -> io::Result<()> {
+/// Runs the interactive prompt.
+fn run_interactive(shell: &mut Shell) -> io::Result<()> {
     let config = config::Config::builder()
         .max_history_size(HISTORY_LINES)
         .map(config::Builder::build)
@@ -124,19 +127,19 @@ fn converse(shell: &mut Shell) -> io::Result<()> {
     let mut editor = DefaultEditor::with_config(config).map_err(io::Error::other)?;
     let history = history_file();
     if let Some(file) = &history {
-        // There is none the first time.
+        // The file does not exist on the first run.
         let _ = editor.load_history(file);
     }
     shell.connect()?;
     let end = loop {
         match editor.readline(&shell.prompt()) {
             Ok(line) => {
-                if is_worth_keeping(&line) && editor.add_history_entry(&line).is_err() {
+                if belongs_in_history(&line) && editor.add_history_entry(&line).is_err() {
                     log::debug!(target: "client", "the history took no line");
                 }
                 match run_line(shell, line.as_bytes()) {
                     Ok(Next::Quit) => break Ok(()),
-                    // The next line connects again.
+                    // The next command reconnects.
                     Ok(Next::More | Next::Lost) => {}
                     Err(error) => break Err(error),
                 }
@@ -148,17 +151,20 @@ fn converse(shell: &mut Shell) -> io::Result<()> {
     if let Some(file) = &history
         && let Err(error) = editor.save_history(file)
     {
-        output::tell(&format!("the history could not be kept in {}: {error}", file.display()));
+        output::eprint_line(&format!(
+            "the history could not be kept in {}: {error}",
+            file.display()
+        ));
     }
     end
 }
 
-/// A line with a password stays out of the history.
-fn is_worth_keeping(line: &str) -> bool {
-    // A count of repetitions may come first, and a quote may be left open.
+/// Returns whether `line` belongs in the history. Empty lines and lines with a password do not.
+fn belongs_in_history(line: &str) -> bool {
+    // The line may start with a repeat count and may have an unclosed quote.
     let words = line.split_whitespace().skip_while(|word| word.parse::<i64>().is_ok());
     let words: ArgvBuf = words.map(|word| word.trim_matches(['"', '\''])).collect();
-    !words.argv().is_empty() && public_words(words.argv()) == words.argv().len()
+    !words.argv().is_empty() && public_arg_count(words.argv()) == words.argv().len()
 }
 
 fn history_file() -> Option<PathBuf> {
@@ -166,7 +172,7 @@ fn history_file() -> Option<PathBuf> {
     named.map(PathBuf::from).or_else(|| Some(std::env::home_dir()?.join(HISTORY_FILE)))
 }
 
-/// Runs a line as it was typed.
+/// Parses and runs one input line.
 fn run_line(shell: &mut Shell, line: &[u8]) -> io::Result<Next> {
     let mut argv_buf = ArgvBuf::default();
     let whole = split_line(line, &mut argv_buf).is_some();
@@ -210,7 +216,7 @@ fn run_line(shell: &mut Shell, line: &[u8]) -> io::Result<Next> {
     }
 }
 
-/// How often a line that begins with this word runs, if that is what the word says.
+/// Parses the optional repeat count at the start of a line.
 fn repetitions(word: &[u8]) -> Option<u32> {
     std::str::from_utf8(word).ok()?.parse().ok().filter(|times| *times > 0)
 }
@@ -219,26 +225,26 @@ fn repetitions(word: &[u8]) -> Option<u32> {
 mod tests {
     use super::*;
 
-    fn parse(line: &str) -> Ask {
+    fn parse(line: &str) -> ShellOptions {
         let argv = std::iter::once("client").chain(line.split_whitespace());
-        Ask::from_arg_matches(&command().get_matches_from(argv)).unwrap()
+        ShellOptions::from_arg_matches(&command().get_matches_from(argv)).unwrap()
     }
 
     #[test]
     fn a_command_keeps_its_own_dashes() {
-        let ask = parse("-h ::1 -p 6379 -n 3 -3 SET a -1 -n -p --raw");
-        assert_eq!((ask.host.as_str(), ask.port, ask.table), ("::1", 6379, 3));
-        assert!(ask.resp3 && !ask.raw);
-        assert_eq!(ask.argv, ["SET", "a", "-1", "-n", "-p", "--raw"]);
+        let options = parse("-h ::1 -p 6379 -n 3 -3 SET a -1 -n -p --raw");
+        assert_eq!((options.host.as_str(), options.port, options.table), ("::1", 6379, 3));
+        assert!(options.resp3 && !options.raw);
+        assert_eq!(options.argv, ["SET", "a", "-1", "-n", "-p", "--raw"]);
         assert_eq!(parse("--raw").argv, [""; 0]);
     }
 
     #[test]
     fn passwords_stay_out_of_the_history() {
-        assert!(is_worth_keeping("set auth 1"));
-        assert!(!is_worth_keeping(" AUTH secret"));
-        assert!(!is_worth_keeping("hello 3 auth me secret"));
-        assert!(!is_worth_keeping("  "));
+        assert!(belongs_in_history("set auth 1"));
+        assert!(!belongs_in_history(" AUTH secret"));
+        assert!(!belongs_in_history("hello 3 auth me secret"));
+        assert!(!belongs_in_history("  "));
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! The options with which a tool gets into a protected cluster. They are those of redis-cli, but a password is
-//! never an argument: every user of the machine could read it there.
+//! The authentication and TLS options shared by the tools. They follow redis-cli, except that a
+//! password is never an argument, where other users of the machine could read it.
 
 use clap::Args;
 use quorate_config::{Config, Encryption, Node, Secret};
@@ -10,46 +10,46 @@ use std::path::PathBuf;
 
 const PASSWORD_VARIABLE: &str = "QUORATE_PASSWORD";
 
-// No documentation: clap would take it for that of the role.
+// No doc comment here: clap would use it as the description of the role.
 #[allow(missing_docs)]
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Access")]
 pub struct Login {
-    /// User to log in as; with a password alone it is "default"
+    /// User to log in as; "default" if only a password is given
     #[arg(long, value_name = "NAME", global = true)]
     pub user: Option<String>,
-    /// File with the password; without it, it is taken from QUORATE_PASSWORD, or asked for
+    /// File containing the password; otherwise it is read from QUORATE_PASSWORD or prompted for
     #[arg(long, value_name = "FILE", global = true)]
     pub password_file: Option<PathBuf>,
-    /// Speak TLS; --cacert and --cert imply it
+    /// Use TLS; implied by --cacert and --cert
     #[arg(long, global = true)]
     pub tls: bool,
-    /// Authority of the nodes' certificates, if the machine does not trust it
+    /// CA certificate for verifying the nodes, instead of the system's trusted authorities
     #[arg(long, value_name = "FILE", global = true)]
     pub cacert: Option<PathBuf>,
-    /// Certificate to show
+    /// Client certificate
     #[arg(long, value_name = "FILE", requires = "key", global = true)]
     pub cert: Option<PathBuf>,
-    /// Its private key
+    /// Private key for --cert
     #[arg(long, value_name = "FILE", requires = "cert", global = true)]
     pub key: Option<PathBuf>,
 }
 
 impl Login {
-    /// Whether nothing is to go in the clear.
+    /// Returns whether the options require TLS.
     pub(crate) fn wants_tls(&self) -> bool {
         self.tls || self.cacert.is_some() || self.cert.is_some()
     }
 
-    /// Reads the files that the options name.
+    /// Builds a dialler, loading the password and certificates that the options specify.
     pub fn dialler(&self) -> Result<Dialler, String> {
         let user = self.user.clone().unwrap_or_else(|| "default".to_owned());
         let login = self.password()?.map(|password| (user, password));
         Ok(Dialler { tls: self.wants_tls().then(|| self.tls_client()).transpose()?, login })
     }
 
-    /// The same options for a cluster whose file may name an authority.
-    pub fn within(&self, config: &Config) -> Login {
+    /// Returns these options with `--cacert` defaulting to the CA in the cluster's configuration.
+    pub fn with_cluster_ca(&self, config: &Config) -> Login {
         let named = config.security.tls.as_ref().map(|tls| tls.ca.clone());
         Login { cacert: self.cacert.clone().or(named), ..self.clone() }
     }
@@ -58,7 +58,7 @@ impl Login {
         let authorities = self
             .cacert
             .as_deref()
-            .map_or_else(|| Ok(Authorities::of_machine()), Authorities::read)?;
+            .map_or_else(|| Ok(Authorities::from_system()), Authorities::read)?;
         let own =
             self.cert.as_ref().zip(self.key.as_ref()).map(|(cert, key)| Identity::read(cert, key));
         TlsClient::new(own.transpose()?.as_ref(), &authorities)
@@ -81,7 +81,7 @@ impl Login {
     }
 }
 
-/// The port at which a tool reaches a node, and whether that speaks TLS.
+/// Returns the client port that tools use for `node`, and whether that port uses TLS.
 pub fn client_port(config: &Config, node: &Node) -> (u16, bool) {
     let usual = (node.client, config.security.encryption(node) != Encryption::Off);
     node.tls_client.map_or(usual, |port| (port, true))

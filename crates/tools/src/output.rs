@@ -1,21 +1,21 @@
-//! What a role writes to its standard output and its standard error.
+//! Writing to standard output and standard error without panicking.
 //!
-//! Both may be closed or full at any moment. A closed pipe is no error: its reader has what it
-//! wanted (`quorate --role admin status | head`), so the role ends as it would have ended. A full
-//! disk is one: what was asked for is not there. `println!` and its kin panic in both cases, so
-//! clippy.toml forbids them.
+//! Either stream may be closed or full at any time. A closed pipe is not an error, because its
+//! reader has finished (`quorate --role admin status | head`), so the role exits normally. A full
+//! disk is an error, because the output is lost. `println!` and related macros panic in both cases,
+//! so clippy.toml forbids them.
 
 use quorate_base::error::Error;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-/// What failed when the standard output takes no more.
-pub const NOT_WRITTEN: &str = "cannot write the output";
+/// The error message for a failed write to standard output.
+pub const WRITE_FAILED: &str = "cannot write the output";
 
-/// Writes text to the standard output, whole.
+/// Writes all of `text` to standard output and flushes it.
 ///
 /// # Errors
-/// When the output takes no more, a closed pipe excepted.
+/// Returns any write error except a closed pipe.
 pub(crate) fn print(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -24,43 +24,43 @@ pub(crate) fn print(text: &str) -> io::Result<()> {
     }
 }
 
-/// The same of a line.
+/// Writes `text` and a newline to standard output.
 ///
 /// # Errors
-/// As for [`print()`].
+/// The same as for [`print()`].
 pub fn print_line(text: &str) -> io::Result<()> {
     print(&format!("{text}\n"))
 }
 
-/// Tells the operator something on the standard error. One that is closed or full cannot be told
-/// of, so the text is lost.
-pub fn tell(text: &str) {
-    // One write a line: lines of several processes do not mix.
+/// Writes a line to standard error. Write errors are ignored, since there is nowhere to report
+/// them.
+pub fn eprint_line(text: &str) {
+    // Use one write per line, so that lines from different processes do not interleave.
     let _ = io::stderr().write_all(format!("{text}\n").as_bytes());
 }
 
-/// Tells why a role could not do what it was asked, under the program's name.
-pub fn complain(problem: &str) {
-    tell(&format!("quorate: {problem}"));
+/// Prints an error message to standard error, prefixed with the program name.
+pub fn print_error(problem: &str) {
+    eprint_line(&format!("quorate: {problem}"));
 }
 
-/// Ends a role whose own writes failed: quietly if the reader went away, which the exit code
-/// calls `closed`.
+/// Returns the exit code after a failed write to the output. A closed pipe returns `closed`
+/// silently; any other error is printed.
 pub fn failed(error: &io::Error, closed: ExitCode) -> ExitCode {
     if is_closed(error) {
         return closed;
     }
-    complain(&format!("{NOT_WRITTEN}: {error}"));
+    print_error(&format!("{WRITE_FAILED}: {error}"));
     ExitCode::FAILURE
 }
 
-/// Whether the reader of an output has gone away.
+/// Returns whether `error` means that the reader closed the pipe.
 pub(crate) fn is_closed(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::BrokenPipe
 }
 
 /// Flushes the log, prints `error` followed by `advice`, and returns the exit code for the error.
 pub fn report(error: &Error, advice: &str) -> ExitCode {
-    quorate_logging::last(&format!("quorate: {error}{advice}"));
+    quorate_logging::log_final_line(&format!("quorate: {error}{advice}"));
     ExitCode::from(error.exit_code())
 }

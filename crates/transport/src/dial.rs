@@ -1,4 +1,4 @@
-//! How a tool reaches a server: it connects, shakes hands and logs in, and waits for each step.
+//! Blocking client connections for tools: TCP connect, TLS handshake and login.
 
 use super::tls::TlsClient;
 use quorate_resp::encode_request;
@@ -8,15 +8,15 @@ use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-/// The longest answer to a login.
-const ANSWER_BYTES_MAX: usize = 1024;
+/// The maximum length of the reply to `AUTH`, in bytes.
+const REPLY_BYTES_MAX: usize = 1024;
 
-/// What a tool connects with.
+/// A tool's connection settings.
 #[derive(Clone, Default)]
 pub struct Dialler {
-    /// TLS, if the server speaks it.
+    /// The TLS configuration, or `None` for plaintext.
     pub tls: Option<TlsClient>,
-    /// A user and its password.
+    /// The user name and password, if the server requires a login.
     pub login: Option<(String, Vec<u8>)>,
 }
 
@@ -27,24 +27,25 @@ impl fmt::Debug for Dialler {
 }
 
 impl Dialler {
-    /// Connects and shakes hands. Each step, and each later read or write, may take `patience`.
+    /// Connects and performs the TLS handshake, if configured. `timeout` is the timeout for each
+    /// connection attempt, read and write, including later ones.
     ///
     /// # Errors
-    /// That of the last address of `host`, or of the handshake.
+    /// The error from the last address of `host`, or from the handshake.
     pub fn connect(
         &self,
         host: &str,
         port: u16,
-        patience: Duration,
+        timeout: Duration,
     ) -> io::Result<Channel<TcpStream>> {
         let mut socket = Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
         for address in (host, port).to_socket_addrs()? {
-            socket = socket.or_else(|_| TcpStream::connect_timeout(&address, patience));
+            socket = socket.or_else(|_| TcpStream::connect_timeout(&address, timeout));
         }
         let mut socket = socket?;
         socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(patience))?;
-        socket.set_write_timeout(Some(patience))?;
+        socket.set_read_timeout(Some(timeout))?;
+        socket.set_write_timeout(Some(timeout))?;
         let mut tls = self.tls.as_ref().map(|tls| tls.begin(host).map(Box::new)).transpose()?;
         while let Some(tls) = tls.as_mut().filter(|tls| tls.is_handshaking()) {
             tls.complete_io(&mut socket)
@@ -53,23 +54,23 @@ impl Dialler {
         Ok(Channel { socket, tls })
     }
 
-    /// The same to a port of the Redis protocol, with `AUTH` if there is a login.
+    /// Connects to a Redis protocol port, and sends `AUTH` if a login is configured.
     ///
     /// # Errors
-    /// [`io::ErrorKind::PermissionDenied`] has the words of a server that refuses it.
+    /// [`io::ErrorKind::PermissionDenied`], with the server's message, if the login is rejected.
     pub fn log_in(
         &self,
         host: &str,
         port: u16,
-        patience: Duration,
+        timeout: Duration,
     ) -> io::Result<Channel<TcpStream>> {
-        let mut channel = self.connect(host, port, patience)?;
+        let mut channel = self.connect(host, port, timeout)?;
         let Some((user, password)) = &self.login else { return Ok(channel) };
         let (mut request, mut answer, mut byte) = (Vec::new(), Vec::new(), [0]);
         encode_request(&[b"AUTH", user.as_bytes(), password], &mut request);
         channel.write_all(&request)?;
         channel.flush()?;
-        while byte != *b"\n" && answer.len() < ANSWER_BYTES_MAX {
+        while byte != *b"\n" && answer.len() < REPLY_BYTES_MAX {
             channel.read_exact(&mut byte)?;
             answer.extend(byte);
         }
@@ -83,36 +84,37 @@ impl Dialler {
     }
 }
 
-/// A tool's connection, over a socket that waits or one that does not. What is written has to be flushed.
+/// A tool's connection over a blocking or non-blocking socket. Writes must be flushed.
 #[derive(Debug)]
 pub struct Channel<S> {
-    /// The socket.
+    /// The underlying socket.
     pub socket: S,
     tls: Option<Box<ClientConnection>>,
 }
 
 impl<S> Channel<S> {
-    /// The same over another form of its socket.
+    /// Converts the socket to another type, keeping the TLS state.
     pub fn map<T>(self, change: impl FnOnce(S) -> T) -> Channel<T> {
         Channel { socket: change(self.socket), tls: self.tls }
     }
 
-    /// Whether it speaks TLS. A short read then does not mean that the socket is empty.
+    /// Returns whether the connection uses TLS. If so, a short read does not imply that the socket
+    /// is drained.
     pub fn is_encrypted(&self) -> bool {
         self.tls.is_some()
     }
 }
 
 impl<S: Read> Read for Channel<S> {
-    fn read(&mut self, room: &mut [u8]) -> io::Result<usize> {
-        let Some(tls) = &mut self.tls else { return self.socket.read(room) };
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let Some(tls) = &mut self.tls else { return self.socket.read(buffer) };
         while tls.wants_read() {
             if tls.read_tls(&mut self.socket)? == 0 {
                 return Ok(0);
             }
             tls.process_new_packets().map_err(|error| io::Error::other(format!("TLS: {error}")))?;
         }
-        tls.reader().read(room)
+        tls.reader().read(buffer)
     }
 }
 

@@ -1,7 +1,8 @@
-//! A connection, in the clear or under TLS, and its two halves.
+//! A plaintext or TLS connection that splits into read and write halves.
 //!
-//! Sessions and Peers write without waiting, and from other tasks than the one that reads. So after the
-//! handshake the halves drive rustls themselves. They live on one thread, and share its state without a lock.
+//! Sessions and Peers write without blocking, and from tasks other than the reading one. After the
+//! handshake, the halves therefore drive rustls directly. Both stay on one thread, and share the
+//! TLS state without a lock.
 
 use rustls::Connection;
 use std::cell::RefCell;
@@ -15,28 +16,29 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio_rustls::TlsStream;
 
-/// So many bytes are encrypted or decrypted at a time.
+/// The maximum number of bytes encrypted or decrypted at a time.
 const STEP_BYTES: usize = 64 << 10;
 
-/// What a quiet connection keeps of its buffer.
-const KEPT_BYTES: usize = 4 << 10;
+/// The input buffer capacity that an idle connection retains, in bytes.
+const RETAINED_BYTES: usize = 4 << 10;
 
-/// What can be read and written.
+/// An asynchronous stream that supports both reading and writing.
 pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
 
-/// A connection whose handshake is over.
+/// A connection that has completed its TLS handshake, if any.
 #[derive(Debug)]
 pub enum Stream {
-    /// In the clear.
+    /// A plaintext connection.
     Plain(TcpStream),
-    /// Under TLS.
+    /// A TLS connection.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
 impl Stream {
-    /// For one task that reads and writes in turn. It has to flush what it writes.
+    /// Returns the stream for a single task that alternates between reading and writing. The task
+    /// must flush its writes.
     pub fn io(&mut self) -> &mut dyn Duplex {
         match self {
             Stream::Plain(stream) => stream,
@@ -44,7 +46,7 @@ impl Stream {
         }
     }
 
-    /// Its halves.
+    /// Splits the connection into its read and write halves.
     pub fn split(self) -> (Reader, Writer) {
         let (socket, connection) = self.into_parts();
         halves(socket, connection)
@@ -88,9 +90,9 @@ impl DetachedStream {
 }
 
 fn halves(socket: TcpStream, connection: Option<Connection>) -> (Reader, Writer) {
-    let records = connection.map(|connection| Rc::new(RefCell::new(Records::new(connection))));
+    let tls = connection.map(|connection| Rc::new(RefCell::new(TlsState::new(connection))));
     let (read, write) = socket.into_split();
-    (Reader { socket: read, records: records.clone() }, Writer { socket: write, records })
+    (Reader { socket: read, tls: tls.clone() }, Writer { socket: write, tls })
 }
 
 fn with_connection(
@@ -99,25 +101,26 @@ fn with_connection(
     (socket, Some(connection.into()))
 }
 
-/// The half that reads.
+/// The read half of a connection.
 #[derive(Debug)]
 pub struct Reader {
     socket: OwnedReadHalf,
-    records: Option<Rc<RefCell<Records>>>,
+    tls: Option<Rc<RefCell<TlsState>>>,
 }
 
 impl Reader {
-    /// Whether it is under TLS.
+    /// Returns whether the connection uses TLS.
     pub fn is_encrypted(&self) -> bool {
-        self.records.is_some()
+        self.tls.is_some()
     }
 
-    /// Ready when a read would not wait: true if there are bytes, false at the end.
+    /// Polls until a read would not block. Yields `true` if data is available, or `false` at the
+    /// end of the stream.
     ///
     /// # Errors
-    /// Those of the connection.
+    /// Any socket or TLS error.
     pub fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
-        match &self.records {
+        match &self.tls {
             None => {
                 self.socket.poll_peek(context, &mut ReadBuf::new(&mut [0])).map_ok(|seen| seen > 0)
             }
@@ -133,38 +136,38 @@ impl AsyncRead for Reader {
         context: &mut Context<'_>,
         room: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Reader { socket, records } = self.get_mut();
-        let Some(records) = records else { return Pin::new(socket).poll_read(context, room) };
-        let mut records = records.borrow_mut();
-        records.poll_fill(socket, context).map_ok(|_| records.give(room))
+        let Reader { socket, tls } = self.get_mut();
+        let Some(tls) = tls else { return Pin::new(socket).poll_read(context, room) };
+        let mut tls = tls.borrow_mut();
+        tls.poll_fill(socket, context).map_ok(|_| tls.copy_input(room))
     }
 }
 
-/// The half that writes. Dropping it ends the stream in order.
+/// The write half of a connection. Dropping it shuts down the stream gracefully.
 #[derive(Debug)]
 pub struct Writer {
     socket: OwnedWriteHalf,
-    records: Option<Rc<RefCell<Records>>>,
+    tls: Option<Rc<RefCell<TlsState>>>,
 }
 
 impl Writer {
-    /// Writes some bytes without waiting, and tells how many the socket has taken.
+    /// Writes without blocking, and returns the number of bytes that the socket accepted.
     ///
     /// # Errors
-    /// Those of the connection. After [`io::ErrorKind::WouldBlock`] the next write has to begin with the
-    /// same bytes, because they may already be encrypted.
+    /// Any socket or TLS error. After [`io::ErrorKind::WouldBlock`], the next write must start with
+    /// the same bytes, because they may already be encrypted.
     #[inline]
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
-        match &self.records {
+        match &self.tls {
             None => self.socket.try_write(bytes),
             Some(records) => records.borrow_mut().write(&self.socket, bytes),
         }
     }
 
-    /// Ready when there may be room.
+    /// Polls until the socket may be writable.
     ///
     /// # Errors
-    /// When the connection has ended.
+    /// Fails if the connection is closed.
     pub fn poll_ready(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.socket.as_ref().poll_write_ready(context)
     }
@@ -172,39 +175,44 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        if let Some(records) = &self.records {
+        if let Some(records) = &self.tls {
             let connection = &mut records.borrow_mut().connection;
             connection.send_close_notify();
-            // The other side sees the end without it too.
-            let _ = connection.write_tls(&mut Unblocked(self.socket.as_ref()));
+            // Best effort: the peer detects the end of the stream even without `close_notify`.
+            let _ = connection.write_tls(&mut NonBlocking(self.socket.as_ref()));
         }
     }
 }
 
-/// The records of a connection under TLS.
+/// The TLS state shared by the two halves.
 #[derive(Debug)]
-struct Records {
+struct TlsState {
     connection: Connection,
-    /// What is decrypted, and how much of that was read.
+    /// The decrypted input, of which the first `taken` bytes have been read.
     input: Vec<u8>,
     taken: usize,
     has_ended: bool,
-    /// Bytes that are encrypted and have not all left. They count as written once they have, so no caller
-    /// has to flush.
-    sealed: usize,
+    /// The number of plaintext bytes that are encrypted but not fully sent. They are reported as
+    /// written only once sent, so callers never need to flush.
+    pending_bytes: usize,
 }
 
-impl Records {
-    fn new(mut connection: Connection) -> Records {
+impl TlsState {
+    fn new(mut connection: Connection) -> TlsState {
         connection.set_buffer_limit(None);
-        let mut records =
-            Records { connection, input: Vec::new(), taken: 0, has_ended: false, sealed: 0 };
-        // Something may have come with the handshake.
+        let mut records = TlsState {
+            connection,
+            input: Vec::new(),
+            taken: 0,
+            has_ended: false,
+            pending_bytes: 0,
+        };
+        // Application data may have arrived with the handshake.
         records.collect();
         records
     }
 
-    /// Takes what rustls has decrypted.
+    /// Moves decrypted data from rustls into `input`.
     fn collect(&mut self) {
         let mut reader = self.connection.reader();
         while !self.has_ended
@@ -217,7 +225,10 @@ impl Records {
         }
     }
 
-    /// An end without `close_notify` is an end like any other: requests and packets say how long they are.
+    /// Reads and decrypts until input is available (`true`) or the stream ends (`false`).
+    ///
+    /// A missing `close_notify` counts as a normal end. Requests and packets carry their length, so
+    /// truncation is still detected.
     #[inline(never)]
     fn poll_fill(
         &mut self,
@@ -233,13 +244,14 @@ impl Records {
             while !arrived.is_empty() && !self.has_ended {
                 self.has_ended = self.connection.read_tls(&mut arrived)? == 0;
                 if let Err(error) = self.connection.process_new_packets() {
-                    // Nothing can be read behind it, whatever the caller makes of the error.
+                    // Nothing can be read after a TLS error, even if the caller ignores it.
                     self.has_ended = true;
                     return Poll::Ready(Err(io::Error::other(error)));
                 }
-                if self.sealed == 0 && self.connection.wants_write() {
-                    // An alert, such as the refusal of a renegotiation. If it cannot leave now, it does later.
-                    let _ = self.connection.write_tls(&mut Unblocked(socket.as_ref()));
+                if self.pending_bytes == 0 && self.connection.wants_write() {
+                    // Send any alert, such as a refused renegotiation. If the socket is full, it is
+                    // sent later.
+                    let _ = self.connection.write_tls(&mut NonBlocking(socket.as_ref()));
                 }
                 self.collect();
             }
@@ -247,38 +259,40 @@ impl Records {
         Poll::Ready(Ok(!self.input.is_empty()))
     }
 
-    fn give(&mut self, room: &mut ReadBuf<'_>) {
+    fn copy_input(&mut self, room: &mut ReadBuf<'_>) {
         let end = self.input.len().min(self.taken + room.remaining());
         room.put_slice(&self.input[self.taken..end]);
         self.taken = end;
         if end == self.input.len() {
             self.input.clear();
-            self.input.shrink_to(KEPT_BYTES);
+            self.input.shrink_to(RETAINED_BYTES);
             self.taken = 0;
         }
     }
 
     fn write(&mut self, socket: &OwnedWriteHalf, bytes: &[u8]) -> io::Result<usize> {
-        if self.sealed == 0 {
-            self.sealed = self.connection.writer().write(&bytes[..bytes.len().min(STEP_BYTES)])?;
+        if self.pending_bytes == 0 {
+            self.pending_bytes =
+                self.connection.writer().write(&bytes[..bytes.len().min(STEP_BYTES)])?;
         }
-        // Only a writer that has failed, and has dropped what it had, comes back with less.
-        if self.sealed > bytes.len() {
+        // A retry is shorter than the pending bytes only if the caller has failed and discarded its
+        // buffer.
+        if self.pending_bytes > bytes.len() {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
         while self.connection.wants_write() {
-            if self.connection.write_tls(&mut Unblocked(socket.as_ref()))? == 0 {
+            if self.connection.write_tls(&mut NonBlocking(socket.as_ref()))? == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
         }
-        Ok(std::mem::take(&mut self.sealed))
+        Ok(std::mem::take(&mut self.pending_bytes))
     }
 }
 
-/// A socket as rustls writes to one.
-struct Unblocked<'a>(&'a TcpStream);
+/// An adapter through which rustls writes to a socket without blocking.
+struct NonBlocking<'a>(&'a TcpStream);
 
-impl Write for Unblocked<'_> {
+impl Write for NonBlocking<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.try_write(bytes)
     }

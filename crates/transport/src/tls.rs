@@ -1,7 +1,7 @@
-//! TLS 1.2 and 1.3 by rustls: certificates, handshakes, and who is at the other end.
+//! TLS 1.2 and 1.3 using rustls: certificates, handshakes and peer identity.
 //!
-//! Sessions are not resumed. So every connection shows a certificate that is valid now, and arbiters share
-//! no cache.
+//! Session resumption is disabled. Every connection must therefore present a currently valid
+//! certificate, and worker threads share no session cache.
 
 use super::stream::Stream;
 use rustls::client::danger::ServerCertVerifier;
@@ -17,7 +17,8 @@ use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
-/// The first byte of a handshake (RFC 8446, section 5.1). No request of RESP or HTTP begins with it.
+/// The first byte of a TLS handshake (RFC 8446, section 5.1). No RESP or HTTP request starts with
+/// it.
 const HANDSHAKE: u8 = 22;
 
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {
@@ -34,15 +35,15 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     read.ok_or("it has no certificate in PEM").map_err(in_file(file))
 }
 
-/// The authorities that are trusted.
+/// The trusted certificate authorities.
 #[derive(Clone, Debug)]
 pub struct Authorities(Arc<RootCertStore>);
 
 impl Authorities {
-    /// Those of a PEM file.
+    /// Loads the authorities from a PEM file.
     ///
     /// # Errors
-    /// The file, and what is wrong with it.
+    /// A message with the file name and the problem.
     pub fn read(file: &Path) -> Result<Authorities, String> {
         let mut roots = RootCertStore::empty();
         certificates(file)?
@@ -52,15 +53,15 @@ impl Authorities {
         Ok(Authorities(Arc::new(roots)))
     }
 
-    /// Those of the machine.
-    pub fn of_machine() -> Authorities {
+    /// Loads the authorities from the system's trust store.
+    pub fn from_system() -> Authorities {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         Authorities(Arc::new(roots))
     }
 }
 
-/// A certificate with its chain and its key.
+/// A certificate with its chain and private key.
 pub struct Identity {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -68,10 +69,10 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// That of two PEM files.
+    /// Loads a certificate chain and its private key from PEM files.
     ///
     /// # Errors
-    /// The file, and what is wrong with it. Nothing of a key is repeated.
+    /// A message with the file name and the problem. It never contains key material.
     pub fn read(certificate: &Path, key: &Path) -> Result<Identity, String> {
         let read = PrivateKeyDer::from_pem_file(key).map_err(|error| match error {
             rustls::pki_types::pem::Error::Io(error) => error.to_string(),
@@ -84,16 +85,17 @@ impl Identity {
         })
     }
 
-    /// When it expires, in seconds since 1970.
+    /// Returns the certificate's expiry time in Unix seconds.
     pub fn expires(&self) -> Option<i64> {
         let (_, parsed) = x509_parser::parse_x509_certificate(self.chain.first()?).ok()?;
         Some(parsed.validity().not_after.timestamp())
     }
 
-    /// Checks it as a client of `host` would; with `dials`, as the other nodes would too.
+    /// Verifies the certificate as a server certificate for `host`. If `dials` is set, also
+    /// verifies it as a client certificate, as other nodes would.
     ///
     /// # Errors
-    /// Why they would refuse it.
+    /// The reason that a peer would reject the certificate.
     pub fn check(&self, authorities: &Authorities, host: &str, dials: bool) -> Result<(), String> {
         let check = || -> Result<(), Box<dyn std::error::Error>> {
             let ((own, chain), now) =
@@ -118,15 +120,16 @@ fn server_name(host: &str) -> io::Result<ServerName<'static>> {
     ServerName::try_from(host.to_owned()).map_err(io::Error::other)
 }
 
-/// The side that is dialled.
+/// The TLS configuration for accepting connections.
 #[derive(Clone, Debug)]
 pub struct TlsServer(Arc<ServerConfig>);
 
 impl TlsServer {
-    /// One that checks a client's certificate if there is one, and may need one.
+    /// Creates a server that verifies any client certificate, and requires one if
+    /// `needs_certificate` is set.
     ///
     /// # Errors
-    /// When the key is not that of the certificate.
+    /// Fails if the key does not match the certificate.
     pub fn new(
         own: &Identity,
         authorities: &Authorities,
@@ -146,24 +149,25 @@ impl TlsServer {
         Ok(TlsServer(Arc::new(config)))
     }
 
-    /// Shakes hands. The caller bounds the time.
+    /// Performs the server handshake. The caller must apply a timeout.
     ///
     /// # Errors
-    /// When the other side is refused, or refuses.
+    /// Fails if either side rejects the handshake.
     pub async fn accept(&self, socket: TcpStream) -> io::Result<Stream> {
         Ok(Stream::Tls(Box::new(TlsAcceptor::from(self.0.clone()).accept(socket).await?.into())))
     }
 }
 
-/// The side that dials. It checks the name in the server's certificate.
+/// The TLS configuration for outgoing connections. It verifies the host name in the server's
+/// certificate.
 #[derive(Clone, Debug)]
 pub struct TlsClient(Arc<ClientConfig>);
 
 impl TlsClient {
-    /// One that may have a certificate of its own.
+    /// Creates a client, with `own` as its optional client certificate.
     ///
     /// # Errors
-    /// When the key is not that of the certificate.
+    /// Fails if the key does not match the certificate.
     pub fn new(own: Option<&Identity>, authorities: &Authorities) -> Result<TlsClient, String> {
         let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
@@ -179,25 +183,25 @@ impl TlsClient {
         Ok(TlsClient(Arc::new(config)))
     }
 
-    /// Shakes hands with `host`. The caller bounds the time.
+    /// Performs the client handshake with `host`. The caller must apply a timeout.
     ///
     /// # Errors
-    /// When the other side is refused, or refuses.
+    /// Fails if either side rejects the handshake.
     pub async fn connect(&self, host: &str, socket: TcpStream) -> io::Result<Stream> {
         let stream = TlsConnector::from(self.0.clone()).connect(server_name(host)?, socket).await?;
         Ok(Stream::Tls(Box::new(stream.into())))
     }
 
-    /// A connection to `host` for a caller that has no runtime.
+    /// Creates the TLS state for a connection to `host`, for callers without an async runtime.
     pub(super) fn begin(&self, host: &str) -> io::Result<ClientConnection> {
         ClientConnection::new(self.0.clone(), server_name(host)?).map_err(io::Error::other)
     }
 }
 
-/// Waits for a connection's first byte, and tells whether a handshake begins with it.
+/// Peeks at a connection's first byte, and returns whether it starts a TLS handshake.
 ///
 /// # Errors
-/// When the connection ends first.
+/// Fails if the connection closes before sending a byte.
 pub async fn begins_handshake(socket: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     match socket.peek(&mut first).await? {
@@ -207,16 +211,17 @@ pub async fn begins_handshake(socket: &TcpStream) -> io::Result<bool> {
 }
 
 impl Stream {
-    /// The certificate of the other side, which an authority has signed.
+    /// Returns the peer's verified certificate, if it presented one.
     fn certificate(&self) -> Option<&CertificateDer<'static>> {
         let Stream::Tls(stream) = self else { return None };
         stream.get_ref().1.peer_certificates()?.first()
     }
 
-    /// Bytes that only the two ends of this TLS connection know (RFC 9266). None in the clear.
+    /// Returns the channel binding (RFC 9266), a value known only to the two ends of this TLS
+    /// connection. Returns `None` for plaintext.
     ///
     /// # Errors
-    /// When the handshake is not over.
+    /// Fails if the handshake is incomplete.
     pub fn channel_binding(&self) -> io::Result<Option<[u8; 32]>> {
         const LABEL: &[u8] = b"EXPORTER-Channel-Binding";
         let Stream::Tls(stream) = self else { return Ok(None) };
@@ -231,7 +236,7 @@ impl Stream {
         exported.map(Some).map_err(io::Error::other)
     }
 
-    /// Whether the other side has shown a certificate for this host.
+    /// Returns whether the peer presented a certificate that is valid for `host`.
     pub fn is_certified_for(&self, host: &str) -> bool {
         let parsed = self.certificate().and_then(|shown| ParsedCertificate::try_from(shown).ok());
         parsed
@@ -239,7 +244,8 @@ impl Stream {
             .is_some_and(|(shown, name)| verify_server_name(&shown, &name).is_ok())
     }
 
-    /// The common name in the other side's certificate, which may be empty. None without a certificate.
+    /// Returns the common name in the peer's certificate, which may be empty. Returns `None` if
+    /// there is no certificate.
     pub fn common_name(&self) -> Option<String> {
         let (_, parsed) = x509_parser::parse_x509_certificate(self.certificate()?).ok()?;
         let name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());

@@ -1,49 +1,50 @@
-//! The Coordinator's side of transactions over several partitions: two-phase locking and a
-//! commit in one round, as messages in and effects out.
+//! The Coordinator's state machine: two-phase locking and a one-round commit. It receives messages
+//! and emits effects.
 //!
 //! ```text
-//!  Read    Lock everywhere ─ all Granted ─▶ Confirm everywhere ─ all held ─▶ reply
-//!  Write   Prepare everywhere ─ all Voted ─▶ reply; tell the outcome unless votes are direct ([`voting`])
-//!  Gather  Lock everywhere ─ all Granted ─▶ evaluate the script here ─▶ Prepare with the outcome, as Write
-//!  Ask     Lock everywhere ─ all Granted ─▶ conclude from the answers ─▶ Prepare what follows, as Write
+//!  Read    Lock ─ all Granted ─▶ Confirm ─ all held ─▶ reply
+//!  Write   Prepare ─ all Voted ─▶ reply, and send Decide unless votes are direct
+//!  Gather  Lock ─ all Granted ─▶ evaluate the operations here ─▶ Prepare, as Write
+//!  Ask     Lock ─ all Granted ─▶ derive writes from the answers ─▶ Prepare, as Write
 //! ```
 //!
-//! How long something has waited is counted by this node's monotonic clock. The leader of its
-//! partition says what time it is for a key, and so whether it has expired: its stamp comes with
-//! the grant. [`timestamp`] combines the stamps into one. A write that involves a TTL therefore
-//! takes its locks before it prepares.
+//! Timeouts use this node's monotonic clock. Key expiry uses the clock of each partition's leader,
+//! which sends a timestamp with its grant. [`timestamp`] combines these timestamps into one. A
+//! write that involves a TTL therefore takes its locks before it prepares.
 //!
-//! A wound, a refused vote or a lost lock aborts the attempt and begins another with the same age:
-//! a transaction only grows older against its rivals, so it gets through. Once the voters were
-//! asked to prepare, or the primary to decide, the Coordinator can no longer take the attempt back.
-//! If it cannot learn what became of it, the client is told that the outcome is unknown.
+//! A wound, a vote against or a lost lock aborts the attempt. The next attempt keeps the same age,
+//! so the transaction eventually becomes the oldest and succeeds.
 //!
-//! Small writes that arrive together are one transaction ([`bundles`]).
+//! The Coordinator can no longer abort on its own once it has sent the prepares to the voters
+//! ([`voting`]) or requested a decision from the primary. If it then cannot learn the outcome, the
+//! client receives an "outcome unknown" error.
+//!
+//! Small writes that arrive together share one group commit ([`group_commit`]).
 
-mod bundles;
-mod gather;
+mod group_commit;
 mod interactive;
-mod reach;
+mod liveness;
+mod read_modify_write;
 mod timestamp;
 mod voting;
 
-pub use self::bundles::Arrival;
-pub use self::interactive::{NextStep, Showing};
+pub use self::group_commit::ClientTxn;
+pub use self::interactive::{LockedRead, NextStep};
 pub use self::timestamp::SKEW_MAX_MS;
 
-use crate::patience::Patience;
 use crate::protocol::{
-    Decide, Ended, Knowledge, Lock, Mode, Participants, Prepare, Prepared, Share, ToCoordinator,
-    ToPartition, Verdict, Work,
+    Decide, Decision, Lock, Mode, Participants, Prepare, Prepared, ToCoordinator, ToPartition,
+    TxnPart, TxnRequest, TxnResult, TxnStatus,
 };
-use bundles::Bundling;
+use crate::timeout_clock::TimeoutClock;
+use group_commit::GroupCommit;
 use quorate_base::ids::Term;
 use quorate_base::ids::{Age, Incarnation, Millis, NodeId, Now, PartitionId, TxnId};
-use quorate_base::rules::{Rule, kept};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
-use quorate_batch::machine::{AnswerBytes, Effort, Machine};
+use quorate_batch::machine::{StateMachine, TxnCost, TxnReplyBytes};
 use quorate_batch::refusal::Refusal;
-use quorate_cluster::slots::Atlas;
+use quorate_cluster::slots::SlotMap;
 use quorate_cluster::topology::Topology;
 use quorate_store::key_state::KeyState;
 use quorate_store::tables::{Expiries, KeyHasher};
@@ -52,129 +53,136 @@ use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::marker::PhantomData;
 use timestamp::{ClockOffset, Round};
-use voting::{Ballot, Urge};
+use voting::{PollReason, VoteState};
 
-/// Attempts that may fail for other reasons than a wound before the client is refused.
+/// The number of failed attempts after which a transaction is rejected. Wounds do not count.
 const FAILURES_MAX: u32 = 16;
 
-/// How soon an attempt is repeated that found a partition without its leader.
+/// The delay before retrying an attempt that found a partition without a leader, in ms.
 const PAUSE_MS: u64 = 20;
 
-/// How long a transaction of [`Transactions::begin_fail_fast`] waits for locks or a leader.
+/// How long a transaction started by [`Transactions::begin_fail_fast`] waits for locks or a leader,
+/// in ms.
 const FAIL_FAST_MS: u64 = 250;
 
-/// How often a decision is asked for again while its primary's leader changes.
+/// The interval at which a decision request is resent, in case the primary's leader changed, in ms.
 const REDECIDE_AFTER_MS: u64 = 300;
 
-/// For how long votes or a decision are asked for before the outcome is called unknown.
+/// How long the Coordinator polls for votes or a decision before it reports an unknown outcome, in
+/// ms.
 pub const DECIDE_MAX_MS: u64 = 6_000;
 
-/// Participants that are not voters must all prepare within this time, or the write is retried with one
-/// timestamp. Otherwise a key could expire between two of its shares.
+/// The time in which all non-voting participants must prepare, in ms. A slower write is retried
+/// with one timestamp, because a key could expire between two of its parts.
 pub const PREPARING_MAX_MS: u64 = 3_000;
 
-/// Keys that a Coordinator evaluates a command on at most: it does so in one turn of the thread that
-/// carries the node's links, about a tenth of a second for so many.
+/// The maximum number of keys in a command that the Coordinator evaluates. The evaluation blocks
+/// the thread that serves the node's links, for about 100 ms at this limit.
 pub const GATHERED_KEYS_MAX: usize = 32_768;
 
-/// Up to so many voters tell each other their votes. The messages grow with the square of their number.
+/// The maximum number of voters that exchange votes directly. The message count grows
+/// quadratically.
 const DIRECT_VOTERS_MAX: usize = 4;
 
-/// Commits remembered for participants whose primary died before it could tell them.
+/// The number of recent commits retained for participants whose primary died before notifying them.
 const COMMITS_REMEMBERED: usize = 1 << 16;
 
-/// Names a client's request to the Coordinator.
+/// The id of a client's request to the Coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClientId(pub u64);
 
-/// What a Coordinator wants done.
+/// An action that the Coordinator's caller must perform.
 #[derive(Debug, PartialEq, Eq)]
 pub enum TxnEffect {
-    /// Tell a partition.
+    /// Send a message to a partition.
     Partition(PartitionId, ToPartition),
-    /// Tell the client how its request ended.
-    Reply(ClientId, Ended),
-    /// Show the client of an interactive transaction what this attempt has locked last.
-    Shown(ClientId, TxnId, Vec<Showing>),
+    /// Return the result of a request to its client.
+    Reply(ClientId, TxnResult),
+    /// Send the keys that this attempt locked most recently to the client of an interactive
+    /// transaction.
+    KeysLocked(ClientId, TxnId, Vec<LockedRead>),
 }
 
-/// What the Coordinator counted since its start.
+/// The Coordinator's counters since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TxnCounts {
-    /// Transactions committed, read-only ones among them.
+    /// Committed transactions, including read-only ones.
     pub commits: u64,
-    /// Those of them that were members of a bundle.
+    /// Committed transactions that were members of a group commit.
     pub bundled: u64,
-    /// Attempts aborted.
+    /// Aborted attempts.
     pub aborts: u64,
-    /// Wounds obeyed.
+    /// Attempts aborted because of a wound.
     pub wounds: u64,
 }
 
-/// The transactions begun on a node.
+/// The state of all transactions that this node coordinates.
 #[derive(Debug)]
 pub struct Transactions<M> {
     node: NodeId,
-    life: Incarnation,
-    /// Who leads what: a view that hears news in their turn among the other messages.
+    incarnation: Incarnation,
+    /// A private view of the partitions' leaders. It changes only between messages.
     topology: Topology,
-    /// Where the keys are that a script looks for and does not name; without it they are absent.
-    atlas: Option<Atlas>,
-    /// How strongly each partition keeps what it is given.
-    strengths: Vec<Strength>,
-    /// Lives of the nodes that can be reached, this one among them.
+    /// Locates keys that an evaluated command reads without naming them. If `None`, such keys are
+    /// treated as missing.
+    slot_map: Option<SlotMap>,
+    /// The durability level of each partition.
+    durability_levels: Vec<DurabilityLevel>,
+    /// The incarnations of the reachable nodes, including this one.
     reachable: BTreeMap<NodeId, Incarnation>,
-    /// Those of them that do not answer.
+    /// The reachable nodes that do not respond to pings.
     suspected: BTreeSet<NodeId>,
     hasher: KeyHasher,
-    /// Lamport's clock.
+    /// The Lamport clock.
     clock: u64,
     next: u64,
     active: BTreeMap<u64, Box<Txn>>,
-    /// The latest commits by a decision, oldest first, for [`ToCoordinator::Inquire`].
+    /// The most recent commits by a decision, oldest first. Used to answer
+    /// [`ToCoordinator::QueryStatus`].
     committed: VecDeque<TxnId>,
     direct_voters_max: usize,
-    bundling: Bundling,
+    group_commit: GroupCommit,
     wait_ms: u64,
-    patience: Patience,
-    /// The clock of waits for a leader. Unlike `patience`, it keeps running while a node is busy.
-    failover_clock: Patience,
+    timeout_clock: TimeoutClock,
+    /// The clock of waits for a leader. Unlike `timeout_clock`, it keeps running while a node is busy.
+    failover_clock: TimeoutClock,
     counts: TxnCounts,
     machine: PhantomData<M>,
 }
 
-/// How strongly a partition keeps what it is given; the strongest is the greatest.
+/// The durability level of a partition. A more durable level compares as greater.
 ///
-/// Copies come before what they survive: where any participant's writes survive power, the steps of
-/// the transaction are synced by all that have a log, so what is left to choose a primary by is how
-/// many nodes know the decision.
+/// The replica count is compared first. If any participant's writes survive a power loss, all
+/// participants with a log sync the transaction's records anyway. The best primary is then the one
+/// that stores the decision on the most nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Strength {
-    /// How many nodes have it.
-    pub copies: u8,
-    /// What the copies survive.
-    pub survives: Survives,
+pub struct DurabilityLevel {
+    /// The number of replicas.
+    pub replicas: u8,
+    /// The failure that a write survives on each replica.
+    pub survives: Persistence,
 }
 
-/// What an acknowledged write survives on a node that has it.
+/// The worst failure that an acknowledged write survives on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Survives {
-    /// Nothing: it is in the memory of its process.
+pub enum Persistence {
+    /// No failure: the write is only in memory.
     Nothing,
-    /// The process: it is in a log.
+    /// A process crash: the write is in a log.
     Process,
-    /// A loss of power: it is on disk.
+    /// A power loss: the write is synced to disk.
     Power,
 }
 
-impl Strength {
-    /// One copy, in memory.
-    pub(crate) const WEAKEST: Strength = Strength { copies: 1, survives: Survives::Nothing };
+impl DurabilityLevel {
+    /// One replica, in memory.
+    pub(crate) const WEAKEST: DurabilityLevel =
+        DurabilityLevel { replicas: 1, survives: Persistence::Nothing };
 
-    /// Whether there is a log: when its leader is lost another one will come, if only the same
-    /// node's next life.
+    /// Returns whether the partition has a log. If so, a lost leader will have a successor, even if
+    /// that is only the same node after a restart.
     pub fn is_logged(self) -> bool {
-        self.survives > Survives::Nothing
+        self.survives > Persistence::Nothing
     }
 }
 
@@ -183,13 +191,14 @@ struct Txn {
     id: TxnId,
     age: Age,
     client: ClientId,
-    work: Work,
-    /// Those that it stands for, if it is a bundle.
-    members: Vec<Arrival>,
+    request: TxnRequest,
+    /// The member transactions if this is a group commit, otherwise empty.
+    members: Vec<ClientTxn>,
     primary: PartitionId,
-    /// Its replies may still forbid the commit, so it has no voters and ends by a decision.
+    /// Whether the replies can still prevent the commit. If so, there are no voters and the
+    /// transaction commits by a decision.
     may_veto: bool,
-    /// Its outcome depends on its timestamp even if none of its keys expires between the grants.
+    /// Whether the result depends on the timestamp even if no key expires between the grants.
     uses_clock: bool,
     round: Round,
     /// The limit of each wait for locks or a leader, in ms.
@@ -197,22 +206,22 @@ struct Txn {
     /// The time on the failover clock at which the current wait first lacked a leader.
     leaderless_since: Option<u64>,
     failures: u32,
-    /// What this attempt's participants have answered, and what is gathered of their keys.
-    answers: AnswerBytes,
-    gathered: Effort,
-    /// By the monotonic clock.
+    /// The size of this attempt's replies and, in `gathered`, of the values that it has fetched.
+    answers: TxnReplyBytes,
+    gathered: TxnCost,
+    /// The start time, on the monotonic clock.
     begun: u64,
-    /// When patience ends.
-    until: u64,
+    /// The deadline, on the timeout clock.
+    deadline: u64,
     phase: Phase,
 }
 
 #[derive(Debug)]
 enum Phase {
-    /// Between two attempts, until a partition has its leader back.
+    /// Waiting between two attempts for a partition to get a leader.
     Pausing {
         until: u64,
-        lacking: PartitionId,
+        leaderless: PartitionId,
     },
     Locking {
         waiting: Awaiting,
@@ -223,16 +232,17 @@ enum Phase {
         held: bool,
         replies: Vec<Replies>,
     },
-    /// Participants that are no voters prepare. The attempt can still be aborted.
+    /// The non-voting participants are preparing. The attempt can still be aborted.
     Preparing {
         waiting: Awaiting,
-        replies: ShareReplies,
-        /// What the voters are asked then.
+        replies: PartReplies,
+        /// The prepares to send to the voters afterwards.
         later: VoterPrepares,
     },
-    /// The voters prepare.
-    Voting(Ballot),
-    /// `since` the decision was first asked for, `asked` again last.
+    /// The voters are preparing.
+    Voting(VoteState),
+    /// Waiting for the primary's decision. `since` is the time of the first request, and `asked` of
+    /// the latest.
     Deciding {
         replies: Vec<Replies>,
         since: u64,
@@ -240,21 +250,21 @@ enum Phase {
     },
 }
 
-/// Partitions whose answers are still to come.
+/// The partitions that have not responded yet.
 type Awaiting = Participants;
 
-/// Replies in the order in which they came.
-type ShareReplies = SmallVec<[(PartitionId, Replies); 3]>;
+/// Replies in order of arrival.
+type PartReplies = SmallVec<[(PartitionId, Replies); 3]>;
 
 type VoterPrepares = SmallVec<[(PartitionId, Box<Prepare>); 3]>;
 
-fn in_order(replies: &mut ShareReplies) -> Vec<Replies> {
+fn in_order(replies: &mut PartReplies) -> Vec<Replies> {
     replies.sort_unstable_by_key(|(partition, _)| *partition);
     replies.drain(..).map(|(_, replies)| replies).collect()
 }
 
-/// Takes a partition's answer; false if it was not waited for.
-fn heard(waiting: &mut Awaiting, partition: PartitionId) -> bool {
+/// Removes a partition that has responded from `waiting`. Returns false if it was not in the list.
+fn received(waiting: &mut Awaiting, partition: PartitionId) -> bool {
     let place = waiting.iter().position(|id| *id == partition);
     place.map(|place| waiting.swap_remove(place)).is_some()
 }
@@ -262,41 +272,41 @@ fn heard(waiting: &mut Awaiting, partition: PartitionId) -> bool {
 #[derive(Debug)]
 struct Grant {
     term: Term,
-    /// The moment of the images, by the partition's leader.
-    stamp: Millis,
-    /// When it came, by the monotonic clock.
-    heard: u64,
+    /// The timestamp of the key snapshots, on the leader's clock.
+    timestamp: Millis,
+    /// The time at which the grant arrived, on the monotonic clock.
+    received: u64,
     offset: ClockOffset,
     expiries: Expiries,
     replies: Replies,
-    images: Vec<KeyState>,
+    snapshots: Vec<KeyState>,
 }
 
-/// The term and the timestamp of a grant, if a share is prepared under one.
+/// The term and the timestamp of an earlier grant, if the part is prepared under its locks.
 type PriorGrant = Option<(Term, Millis)>;
 
 fn granted(grants: &BTreeMap<PartitionId, Grant>, partition: PartitionId) -> PriorGrant {
-    grants.get(&partition).map(|grant| (grant.term, grant.stamp))
+    grants.get(&partition).map(|grant| (grant.term, grant.timestamp))
 }
 
-impl<M: Machine> Transactions<M> {
-    /// No transactions yet. Only this node can be reached.
+impl<M: StateMachine> Transactions<M> {
+    /// Creates a Coordinator without transactions. Initially only this node is reachable.
     pub fn new(
         node: NodeId,
-        life: Incarnation,
+        incarnation: Incarnation,
         topology: Topology,
         hasher: KeyHasher,
         wait_ms: u64,
     ) -> Transactions<M> {
-        let strengths = vec![Strength::WEAKEST; topology.placement().len()];
+        let durability_levels = vec![DurabilityLevel::WEAKEST; topology.placement().len()];
         Transactions {
             node,
-            life,
-            bundling: Bundling::new(topology.placement()),
+            incarnation,
+            group_commit: GroupCommit::new(topology.placement()),
             topology,
-            atlas: None,
-            strengths,
-            reachable: BTreeMap::from([(node, life)]),
+            slot_map: None,
+            durability_levels,
+            reachable: BTreeMap::from([(node, incarnation)]),
             suspected: BTreeSet::new(),
             hasher,
             clock: 0,
@@ -305,48 +315,55 @@ impl<M: Machine> Transactions<M> {
             committed: VecDeque::new(),
             direct_voters_max: DIRECT_VOTERS_MAX,
             wait_ms,
-            patience: Patience::default(),
-            failover_clock: Patience::default(),
+            timeout_clock: TimeoutClock::default(),
+            failover_clock: TimeoutClock::default(),
             counts: TxnCounts::default(),
             machine: PhantomData,
         }
     }
 
-    /// The node goes on in a later life, before it has begun any.
-    pub fn relive(&mut self, life: Incarnation) {
-        self.life = life;
+    /// Sets a newer incarnation for this node. Must be called before any transaction begins.
+    pub fn bump_incarnation(&mut self, life: Incarnation) {
+        self.incarnation = life;
         self.reachable.insert(self.node, life);
     }
 
-    /// What it counted.
+    /// Returns the counters.
     pub fn counts(&self) -> TxnCounts {
         self.counts
     }
 
-    /// Transactions that have not ended.
+    /// Returns the number of unfinished transactions, counting each member of a group commit.
     pub fn active(&self) -> usize {
         self.active.values().map(|txn| txn.members.len().max(1)).sum()
     }
 
-    /// Treats transactions with more voters than this as large ones: a simulation has few partitions.
+    /// Sets the maximum number of voters that exchange votes directly. The simulator has few
+    /// partitions, and lowers the limit to exercise the path of large transactions.
     pub fn limit_direct_voters(&mut self, max: usize) {
         self.direct_voters_max = max;
     }
 
-    /// Says where keys lie.
-    pub fn map(&mut self, atlas: Atlas) {
-        self.atlas = Some(atlas);
+    /// Sets the map from keys to partitions.
+    pub fn set_slot_map(&mut self, atlas: SlotMap) {
+        self.slot_map = Some(atlas);
     }
 
-    /// Says how strongly a partition keeps what it is given: [`Strength::WEAKEST`] unless said.
-    pub fn keep(&mut self, id: PartitionId, strength: Strength) {
-        if let Some(kept) = self.strengths.get_mut(id.index()) {
+    /// Sets a partition's durability level. The default is [`DurabilityLevel::WEAKEST`].
+    pub fn set_durability_level(&mut self, id: PartitionId, strength: DurabilityLevel) {
+        if let Some(kept) = self.durability_levels.get_mut(id.index()) {
             *kept = strength;
         }
     }
 
-    /// Begins a transaction; its end is a [`TxnEffect::Reply`] to `client`.
-    pub fn begin(&mut self, client: ClientId, work: Work, now: Now, effects: &mut Vec<TxnEffect>) {
+    /// Begins a transaction. The result is emitted as a [`TxnEffect::Reply`] to `client`.
+    pub fn begin(
+        &mut self,
+        client: ClientId,
+        work: TxnRequest,
+        now: Now,
+        effects: &mut Vec<TxnEffect>,
+    ) {
         let Some(txn) = self.admit(client, work, now, effects) else { return };
         let sequence = txn.id.sequence;
         self.attempt(sequence, now, effects);
@@ -359,52 +376,53 @@ impl<M: Machine> Transactions<M> {
     pub fn begin_fail_fast(
         &mut self,
         client: ClientId,
-        work: Work,
+        work: TxnRequest,
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
-        let waited = self.patience.look(now.mono);
+        let waited = self.timeout_clock.advance(now.mono);
         let Some(txn) = self.admit(client, work, now, effects) else { return };
         txn.wait_ms = txn.wait_ms.min(FAIL_FAST_MS);
-        txn.until = waited + txn.wait_ms;
+        txn.deadline = waited + txn.wait_ms;
         let sequence = txn.id.sequence;
         self.attempt(sequence, now, effects);
     }
 
-    /// Makes a transaction of work, unless that ends at once.
+    /// Registers a new transaction. If the request is empty or cannot succeed, replies at once and
+    /// returns `None`.
     fn admit(
         &mut self,
         client: ClientId,
-        work: Work,
+        request: TxnRequest,
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) -> Option<&mut Txn> {
-        if let Some(refusal) = self.hopeless(&work) {
-            effects.push(TxnEffect::Reply(client, Ended::Refused(refusal)));
+        if let Some(refusal) = self.fail_fast_reason(&request) {
+            effects.push(TxnEffect::Reply(client, TxnResult::Refused(refusal)));
             return None;
         }
-        let Some(primary) = self.primary(&work) else {
-            effects.push(TxnEffect::Reply(client, Ended::Done(Vec::new())));
+        let Some(primary) = self.primary(&request) else {
+            effects.push(TxnEffect::Reply(client, TxnResult::Done(Vec::new())));
             return None;
         };
-        self.bundling.note_begun(&work);
+        self.group_commit.note_begun(&request);
         self.clock += 1;
         let sequence = self.next;
         self.next += 1;
-        let id = TxnId { node: self.node, incarnation: self.life, sequence, attempt: 0 };
+        let id = TxnId { node: self.node, incarnation: self.incarnation, sequence, attempt: 0 };
         let age = Age { time: self.clock, node: self.node, tie: sequence };
-        let waited = self.patience.look(now.mono);
-        let until = waited.saturating_add(self.wait_ms);
-        let phase = Phase::Pausing { until: 0, lacking: primary };
-        let (answers, gathered) = (AnswerBytes::default(), Effort::default());
+        let waited = self.timeout_clock.advance(now.mono);
+        let deadline = waited.saturating_add(self.wait_ms);
+        let phase = Phase::Pausing { until: 0, leaderless: primary };
+        let (answers, gathered) = (TxnReplyBytes::default(), TxnCost::default());
         let txn = Txn {
             id,
             age,
             client,
-            may_veto: work.is_one,
-            uses_clock: timestamp::uses_clock::<M>(&work),
+            may_veto: request.is_all_or_nothing,
+            uses_clock: timestamp::uses_clock::<M>(&request),
             round: Round::default(),
-            work,
+            request,
             members: Vec::new(),
             primary,
             wait_ms: self.wait_ms,
@@ -413,21 +431,21 @@ impl<M: Machine> Transactions<M> {
             answers,
             gathered,
             begun: now.mono,
-            until,
+            deadline,
             phase,
         };
         Some(self.active.entry(sequence).or_insert(Box::new(txn)))
     }
 
-    fn pause(&mut self, sequence: u64, lacking: PartitionId, now: Now) {
-        let since = self.failover_clock.look(now.mono);
+    fn pause(&mut self, sequence: u64, leaderless: PartitionId, now: Now) {
+        let since = self.failover_clock.advance(now.mono);
         if let Some(txn) = self.active.get_mut(&sequence) {
             txn.leaderless_since.get_or_insert(since);
-            txn.phase = Phase::Pausing { until: now.mono + PAUSE_MS, lacking };
+            txn.phase = Phase::Pausing { until: now.mono + PAUSE_MS, leaderless };
         }
     }
 
-    /// Takes one message.
+    /// Handles one message.
     pub fn handle(&mut self, message: ToCoordinator, now: Now, effects: &mut Vec<TxnEffect>) {
         match message {
             ToCoordinator::Granted {
@@ -435,41 +453,44 @@ impl<M: Machine> Transactions<M> {
                 partition,
                 term,
                 time,
-                stamp,
+                stamp: timestamp,
                 expiries,
                 replies,
-                images,
+                images: snapshots,
             } => {
                 self.clock = self.clock.max(time);
-                let (heard, offset) = (now.mono, ClockOffset::default());
-                let grant = Grant { term, stamp, heard, offset, expiries, replies, images };
+                let (received, offset) = (now.mono, ClockOffset::default());
+                let grant =
+                    Grant { term, timestamp, received, offset, expiries, replies, snapshots };
                 self.on_granted(txn, partition, grant, now, effects);
             }
             ToCoordinator::Voted { txn, partition, time, vote } => {
                 self.clock = self.clock.max(time);
                 self.on_voted(txn, partition, vote, now, effects);
             }
-            ToCoordinator::Changed { txn } => self.on_obstacle(txn, Ended::Changed, effects),
-            ToCoordinator::Full { txn } => {
-                self.on_obstacle(txn, Ended::Refused(Refusal::Full), effects);
+            ToCoordinator::Changed { txn } => self.on_rejected(txn, TxnResult::Changed, effects),
+            ToCoordinator::OutOfMemory { txn } => {
+                self.on_rejected(txn, TxnResult::Refused(Refusal::OutOfMemory), effects);
             }
             ToCoordinator::Stuck { txn } => {
-                self.on_obstacle(txn, Ended::Refused(Refusal::Locked), effects);
+                self.on_rejected(txn, TxnResult::Refused(Refusal::Locked), effects);
             }
             ToCoordinator::Busy { txn } => {
-                self.on_obstacle(txn, Ended::Refused(Refusal::Busy), effects);
+                self.on_rejected(txn, TxnResult::Refused(Refusal::Busy), effects);
             }
-            ToCoordinator::TooMuch { txn } => {
-                self.on_obstacle(txn, Ended::Refused(Refusal::TooMuch), effects);
+            ToCoordinator::CostLimit { txn } => {
+                self.on_rejected(txn, TxnResult::Refused(Refusal::CostLimit), effects);
             }
-            ToCoordinator::Decided { txn, verdict } => self.on_decided(txn, verdict, now, effects),
-            ToCoordinator::Lengthy { txn } => self.on_lengthy(txn, now, effects),
+            ToCoordinator::Decided { txn, decision } => {
+                self.on_decided(txn, decision, now, effects)
+            }
+            ToCoordinator::LargeReplies { txn } => self.retry_with_decision(txn, now, effects),
             ToCoordinator::Expiring { txn } => self.retry_with_timestamp(txn, now, effects),
             ToCoordinator::Pending { txn, partition } => self.on_pending(txn, partition),
-            ToCoordinator::NotLed { txn, partition } => match self.current(txn) {
-                // It answers the prepare itself, so it is as good as a vote against.
+            ToCoordinator::NotLeader { txn, partition } => match self.current(txn) {
+                // This is the response to the prepare itself, so it counts as a vote against.
                 Some(Txn { phase: Phase::Voting(_), .. }) => {
-                    self.on_refused(txn, Some(Urge::Lost(partition)), now, effects);
+                    self.on_refused(txn, Some(PollReason::Lost(partition)), now, effects);
                 }
                 Some(_) => self.on_leader_lost(txn.sequence, partition, now, effects),
                 None => {}
@@ -478,105 +499,107 @@ impl<M: Machine> Transactions<M> {
                 self.on_confirmed(txn, partition, held, now, effects);
             }
             ToCoordinator::Wound { txn } => self.on_wound(txn, now, effects),
-            ToCoordinator::Inquire { txn, asker } => {
-                let knowledge = self.knowledge(txn);
-                let answer = ToPartition::CoordinatorKnows { txn, knowledge };
-                effects.push(TxnEffect::Partition(asker, answer));
+            ToCoordinator::QueryStatus { txn, requester } => {
+                let status = self.status(txn);
+                let answer = ToPartition::CoordinatorStatus { txn, status };
+                effects.push(TxnEffect::Partition(requester, answer));
             }
         }
     }
 
-    /// Regular upkeep: goes on with what paused, asks again for decisions, gives up what waited too
-    /// long.
+    /// Resumes paused transactions, resends polls and decision requests, and enforces timeouts.
+    /// Must be called periodically.
     pub fn tick(&mut self, now: Now, effects: &mut Vec<TxnEffect>) {
-        let waited = self.patience.look(now.mono);
-        let failover_ms = self.failover_clock.look(now.mono);
-        self.bundling.tick();
+        let waited = self.timeout_clock.advance(now.mono);
+        let failover_ms = self.failover_clock.advance(now.mono);
+        self.group_commit.tick();
         let sequences: Vec<u64> = self.active.keys().copied().collect();
         for sequence in sequences {
             let Some(txn) = self.active.get_mut(&sequence) else { continue };
-            if txn.is_shown() {
-                // It waits for no other one. Its client has a limit of its own.
-                txn.until = waited.saturating_add(txn.wait_ms);
+            if txn.is_waiting_for_client() {
+                // The transaction waits only for its client, which has its own time limit.
+                txn.deadline = waited.saturating_add(txn.wait_ms);
             }
-            let (id, primary, is_bundle) = (txn.id, txn.primary, txn.is_bundle());
+            let (id, primary, is_bundle) = (txn.id, txn.primary, txn.is_group_commit());
             let is_failover_late =
                 txn.leaderless_since.is_some_and(|since| failover_ms - since >= txn.wait_ms);
             match &mut txn.phase {
-                Phase::Pausing { .. } if is_bundle => self.dissolve(sequence, now, effects),
+                Phase::Pausing { .. } if is_bundle => self.split_group(sequence, now, effects),
                 Phase::Deciding { since, .. } if *since + DECIDE_MAX_MS <= waited => {
-                    let unknown = Ended::Unknown(Refusal::Unknown(primary));
-                    self.answer(sequence, unknown, effects);
+                    let unknown = TxnResult::Unknown(Refusal::Unknown(primary));
+                    self.finish(sequence, unknown, effects);
                 }
                 Phase::Deciding { asked, .. } if *asked + REDECIDE_AFTER_MS <= waited => {
                     *asked = waited;
-                    self.ask_decision(id, primary, effects);
+                    self.request_decision(id, primary, effects);
                 }
                 Phase::Deciding { .. } => {}
                 Phase::Voting(_) => {
-                    if is_bundle && txn.begun + bundles::SLOW_MS <= now.mono {
-                        self.bundling.is_held_up = true;
-                        self.urge(id, Urge::Late, now, effects);
+                    if is_bundle && txn.begun + group_commit::SLOW_MS <= now.mono {
+                        self.group_commit.is_stalled = true;
+                        self.poll_voters(id, PollReason::Late, now, effects);
                     }
-                    self.tend_ballot(id, waited, effects);
+                    self.tick_voting(id, waited, effects);
                 }
-                Phase::Pausing { lacking, .. } if is_failover_late || txn.until <= waited => {
-                    let refusal = Refusal::NoLeader(*lacking);
+                Phase::Pausing { leaderless, .. } if is_failover_late || txn.deadline <= waited => {
+                    let refusal = Refusal::NoLeader(*leaderless);
                     self.refuse(sequence, refusal, effects);
                 }
                 Phase::Pausing { until, .. } if *until <= now.mono => {
                     self.attempt(sequence, now, effects);
                 }
                 Phase::Pausing { .. } => {}
-                Phase::Locking { .. } if is_bundle && txn.begun + bundles::SLOW_MS <= now.mono => {
-                    self.bundling.is_held_up = true;
+                Phase::Locking { .. }
+                    if is_bundle && txn.begun + group_commit::SLOW_MS <= now.mono =>
+                {
+                    self.group_commit.is_stalled = true;
                     self.fail(id, now, effects);
                 }
                 Phase::Locking { .. } if txn.round.is_due(now) => {
                     self.repeat_round(id, None, now, effects);
                 }
-                _ if txn.until <= waited => self.refuse(sequence, Refusal::Locked, effects),
+                _ if txn.deadline <= waited => self.refuse(sequence, Refusal::Locked, effects),
                 _ => {}
             }
         }
     }
 
-    /// A node says that it is busy with long work: whatever it holds is waited for.
+    /// Pauses all timeouts, because a node has reported that it is busy with a long command.
     pub fn node_busy(&mut self, now: Now) {
-        self.patience.busy(now.mono);
+        self.timeout_clock.on_busy(now.mono);
     }
 
-    fn ask_decision(&self, txn: TxnId, primary: PartitionId, effects: &mut Vec<TxnEffect>) {
-        let decide = Decide { txn, verdict: Verdict::Commit, primary, deciding: true };
+    fn request_decision(&self, txn: TxnId, primary: PartitionId, effects: &mut Vec<TxnEffect>) {
+        let decide = Decide { txn, decision: Decision::Commit, primary, deciding: true };
         effects.push(TxnEffect::Partition(primary, ToPartition::Decide(decide)));
     }
 
-    fn strength(&self, id: PartitionId) -> Strength {
-        self.strengths.get(id.index()).copied().unwrap_or(Strength::WEAKEST)
+    fn durability_level(&self, id: PartitionId) -> DurabilityLevel {
+        self.durability_levels.get(id.index()).copied().unwrap_or(DurabilityLevel::WEAKEST)
     }
 
     fn is_replicated(&self, id: PartitionId) -> bool {
-        self.strength(id).is_logged()
+        self.durability_level(id).is_logged()
     }
 
-    /// Who answers for the outcome: one of the strongest participants, for another one may ask
-    /// for it long after. Among those one led here saves a message.
-    fn primary(&self, work: &Work) -> Option<PartitionId> {
-        let ids = || work.shares.iter().map(|(id, _)| *id);
-        let strongest = ids().map(|id| self.strength(id)).max();
-        let fits = |id: &PartitionId| Some(self.strength(*id)) == strongest;
+    /// Chooses the primary among the most durable participants, because others may query the
+    /// outcome much later. Prefers a partition led by this node, which saves a message.
+    fn primary(&self, work: &TxnRequest) -> Option<PartitionId> {
+        let ids = || work.parts.iter().map(|(id, _)| *id);
+        let strongest = ids().map(|id| self.durability_level(id)).max();
+        let fits = |id: &PartitionId| Some(self.durability_level(*id)) == strongest;
         let here = |id: &PartitionId| self.leader(*id) == Some(self.node);
         ids().filter(fits).find(here).or_else(|| ids().find(fits))
     }
 
-    /// Whether any of the work's writes are to survive a loss of power: then all of its steps have
-    /// to.
-    fn survives_power(&self, work: &Work) -> bool {
-        let mut ids = work.shares.iter().map(|(id, _)| *id);
-        ids.any(|id| self.strength(id).survives == Survives::Power)
+    /// Returns whether any participant's writes must survive a power loss. If so, every record of
+    /// the transaction must be synced.
+    fn survives_power(&self, work: &TxnRequest) -> bool {
+        let mut ids = work.parts.iter().map(|(id, _)| *id);
+        ids.any(|id| self.durability_level(id).survives == Persistence::Power)
     }
 
-    /// Every transaction with a smaller sequence has ended.
+    /// Returns the low watermark: all transactions with smaller sequence numbers have finished.
     fn done_below(&self) -> u64 {
         self.active.first_key_value().map_or(self.next, |(sequence, _)| *sequence)
     }
@@ -584,31 +607,33 @@ impl<M: Machine> Transactions<M> {
     fn attempt(&mut self, sequence: u64, now: Now, effects: &mut Vec<TxnEffect>) {
         let done_below = self.done_below();
         let Some(txn) = self.active.get(&sequence) else { return };
-        let lacking = self.lacking(&txn.work, true).or_else(|| self.silent(&txn.work));
-        if txn.is_bundle() && (txn.id.attempt > 0 || lacking.is_some()) {
-            return self.dissolve(sequence, now, effects);
+        let leaderless = self
+            .first_unreachable(&txn.request, true)
+            .or_else(|| self.first_suspected(&txn.request));
+        if txn.is_group_commit() && (txn.id.attempt > 0 || leaderless.is_some()) {
+            return self.split_group(sequence, now, effects);
         }
-        if let Some(lacking) = lacking {
-            self.pause(sequence, lacking, now);
+        if let Some(leaderless) = leaderless {
+            self.pause(sequence, leaderless, now);
             return;
         }
         let Some(txn) = self.active.get_mut(&sequence) else { return };
         txn.id.attempt += 1;
-        (txn.answers, txn.gathered) = (AnswerBytes::default(), Effort::default());
+        (txn.answers, txn.gathered) = (TxnReplyBytes::default(), TxnCost::default());
         txn.round = Round::new(now);
-        if txn.work.mode == Mode::Write && !txn.uses_clock {
-            let shares = txn.work.shares.iter();
+        if txn.request.mode == Mode::Write && !txn.uses_clock {
+            let shares = txn.request.parts.iter();
             let work =
                 shares.map(|(id, share)| (*id, None, Prepared::Share(share.clone()))).collect();
             return self.prepare(sequence, work, None, effects);
         }
-        let waiting: Awaiting = txn.work.shares.iter().map(|(id, _)| *id).collect();
-        for (id, share) in &txn.work.shares {
+        let waiting: Awaiting = txn.request.parts.iter().map(|(id, _)| *id).collect();
+        for (id, share) in &txn.request.parts {
             let lock = Lock {
                 txn: txn.id,
                 age: txn.age,
-                mode: txn.work.mode,
-                share: share.clone(),
+                mode: txn.request.mode,
+                part: share.clone(),
                 done_below,
                 pinned: None,
             };
@@ -617,8 +642,8 @@ impl<M: Machine> Transactions<M> {
         txn.phase = Phase::Locking { waiting, grants: BTreeMap::new() };
     }
 
-    /// Commits what an attempt has come to under its locks. `work` has an element for each of its
-    /// shares, with its grant; `replies` is what the client is told.
+    /// Prepares the writes that an attempt computed under its locks. `request` has one element per
+    /// part, with its grant. The client receives `replies` after the commit.
     fn prepare_granted(
         &mut self,
         id: TxnId,
@@ -629,7 +654,8 @@ impl<M: Machine> Transactions<M> {
         self.prepare(id.sequence, work, Some(replies), effects);
     }
 
-    /// Has all shares prepared. Primary and voters follow from the shares as they are now.
+    /// Starts preparing all parts. The primary and the voters are chosen again, because the attempt
+    /// may have gained parts.
     fn prepare(
         &mut self,
         sequence: u64,
@@ -638,31 +664,32 @@ impl<M: Machine> Transactions<M> {
         effects: &mut Vec<TxnEffect>,
     ) {
         let Some(txn) = self.active.get(&sequence) else { return };
-        let primary = self.primary(&txn.work).unwrap_or(txn.primary);
-        let primary_life = match self.is_replicated(primary) {
-            true => Incarnation::OUTLIVED,
+        let primary = self.primary(&txn.request).unwrap_or(txn.primary);
+        let primary_incarnation = match self.is_replicated(primary) {
+            true => Incarnation::REPLICATED,
             false => {
                 let home = self.leader(primary);
                 home.and_then(|home| self.reachable.get(&home)).copied().unwrap_or_default()
             }
         };
-        let votes = |id: &PartitionId| self.votes(txn, primary, *id);
+        let votes = |id: &PartitionId| self.is_voter(txn, primary, *id);
         let (mut participants, waiting): (Participants, Awaiting) =
-            txn.work.shares.iter().map(|(id, _)| *id).partition(votes);
+            txn.request.parts.iter().map(|(id, _)| *id).partition(votes);
         let voters = participants.len() as u16;
-        // Replies that die with a leader would be missed by all members of a bundle.
-        let is_direct = !txn.is_bundle()
+        // With direct votes, a failing leader can lose the replies. In a group commit, that would
+        // affect every member.
+        let is_direct = !txn.is_group_commit()
             && waiting.is_empty()
             && (2..=self.direct_voters_max).contains(&participants.len());
         participants.extend_from_slice(&waiting);
-        let (synced, done_below) = (self.survives_power(&txn.work), self.done_below());
+        let (synced, done_below) = (self.survives_power(&txn.request), self.done_below());
         let mut later = VoterPrepares::new();
         for (id, granted, work) in work {
             let prepare = Box::new(Prepare {
                 txn: txn.id,
                 age: txn.age,
                 primary,
-                primary_life,
+                primary_incarnation,
                 participants: participants.clone(),
                 voters,
                 checked: granted.map(|(_, stamp)| stamp),
@@ -671,9 +698,9 @@ impl<M: Machine> Transactions<M> {
                 work,
                 done_below,
                 is_direct,
-                is_bundle: txn.is_bundle(),
+                is_group: txn.is_group_commit(),
             });
-            match votes(&id) || voters > 0 && !kept(Rule::VotersPrepareLast) {
+            match votes(&id) || voters > 0 && !enabled(Rule::VotersPrepareLast) {
                 true => later.push((id, prepare)),
                 false => effects.push(TxnEffect::Partition(id, ToPartition::Prepare(prepare))),
             }
@@ -682,12 +709,12 @@ impl<M: Machine> Transactions<M> {
         let replies = replies.map(|replies| (primary, replies)).into_iter().collect();
         txn.primary = primary;
         txn.phase = match later.len() == participants.len() {
-            true => Phase::Voting(Ballot::open(later, replies, effects)),
+            true => Phase::Voting(VoteState::open(later, replies, effects)),
             false => Phase::Preparing { waiting, replies, later },
         };
     }
 
-    /// The transaction, if this attempt of it is the one under way.
+    /// Returns the transaction if `id` is its current attempt.
     fn current(&mut self, id: TxnId) -> Option<&mut Txn> {
         self.active.get_mut(&id.sequence).map(Box::as_mut).filter(|txn| txn.id == id)
     }
@@ -702,18 +729,19 @@ impl<M: Machine> Transactions<M> {
     ) {
         let Some(txn) = self.current(id) else { return };
         let Phase::Locking { waiting, grants } = &mut txn.phase else { return };
-        if !heard(waiting, partition) {
+        if !received(waiting, partition) {
             return;
         }
-        // A script shares the blocks of this node's collections, so those cost nothing.
-        let shares_blocks = matches!(txn.work.mode, Mode::Interactive { .. });
-        let values = grant.images.iter().filter_map(|image| Some(&image.held.as_ref()?.value));
+        // A Lua script shares the blocks of local collections instead of copying them, so they do
+        // not count.
+        let shares_blocks = matches!(txn.request.mode, Mode::Interactive { .. });
+        let values = grant.snapshots.iter().filter_map(|image| Some(&image.held.as_ref()?.value));
         let mut copied =
             values.filter(|value| !shares_blocks || matches!(value, ValueBuf::Encoded(..)));
         if txn.answers.join(&grant.replies).is_err()
             || copied.any(|value| txn.gathered.add(value.bytes()).is_err())
         {
-            return self.on_obstacle(id, Ended::Refused(Refusal::TooMuch), effects);
+            return self.on_rejected(id, TxnResult::Refused(Refusal::CostLimit), effects);
         }
         txn.round.record(grants, partition, grant);
         if waiting.is_empty() && !self.needs_round(id, now, effects) {
@@ -725,32 +753,32 @@ impl<M: Machine> Transactions<M> {
         let Some(txn) = self.current(id) else { return };
         let Phase::Locking { grants, .. } = &mut txn.phase else { return };
         let is_consistent = txn.round.unify(grants, now);
-        match txn.work.mode {
-            Mode::Interactive { .. } => txn.show(is_consistent, effects),
+        match txn.request.mode {
+            Mode::Interactive { .. } => txn.send_reads(is_consistent, effects),
             Mode::Read => {
                 let grants = std::mem::take(grants);
                 self.confirm(id, grants, None, effects);
             }
             Mode::Write => {
-                let shares = txn.work.shares.iter();
+                let shares = txn.request.parts.iter();
                 let work = shares
                     .map(|(to, share)| (*to, granted(grants, *to), Prepared::Share(share.clone())))
                     .collect();
                 self.prepare(id.sequence, work, None, effects);
             }
-            Mode::Gather => {
+            Mode::ReadModifyWrite => {
                 let grants = std::mem::take(grants);
                 self.evaluate(id, grants, now, effects);
             }
-            Mode::Ask => {
+            Mode::Conditional => {
                 let grants = std::mem::take(grants);
                 self.conclude(id, grants, effects);
             }
         }
     }
 
-    /// Asks every partition whether its locks were held while the last one was granted. `result`
-    /// replaces the partitions' own replies.
+    /// Starts confirming that every partition held its locks until the last grant. If `result` is
+    /// given, it replaces the partitions' replies.
     fn confirm(
         &mut self,
         id: TxnId,
@@ -770,7 +798,7 @@ impl<M: Machine> Transactions<M> {
             None => grants.into_values().map(|grant| grant.replies).collect(),
         };
         let Some(txn) = self.current(id) else { return };
-        if kept(Rule::ReadsAreConfirmed) {
+        if enabled(Rule::ReadsAreConfirmed) {
             txn.phase = Phase::Confirming { waiting, held: true, replies };
         } else {
             self.done(id, replies, effects);
@@ -785,7 +813,7 @@ impl<M: Machine> Transactions<M> {
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
-        let waited = self.patience.look(now.mono);
+        let waited = self.timeout_clock.advance(now.mono);
         let Some(txn) = self.current(id) else { return };
         let Phase::Preparing { waiting, replies, later } = &mut txn.phase else {
             return match vote {
@@ -797,57 +825,63 @@ impl<M: Machine> Transactions<M> {
             self.fail(id, now, effects);
             return;
         };
-        if !heard(waiting, partition) {
+        if !received(waiting, partition) {
             return;
         }
-        if txn.work.mode == Mode::Write {
+        if txn.request.mode == Mode::Write {
             if txn.answers.join(&vote).is_err() {
-                return self.on_obstacle(id, Ended::Refused(Refusal::TooMuch), effects);
+                return self.on_rejected(id, TxnResult::Refused(Refusal::CostLimit), effects);
             }
             replies.push((partition, vote));
         }
         if !waiting.is_empty() {
             return;
         }
-        let is_one_round = txn.work.mode == Mode::Write && !txn.uses_clock;
+        let is_one_round = txn.request.mode == Mode::Write && !txn.uses_clock;
         let is_late = now.mono > txn.round.sent.saturating_add(PREPARING_MAX_MS);
-        if is_one_round && is_late && txn.work.shares.len() > 1 {
+        if is_one_round && is_late && txn.request.parts.len() > 1 {
             return self.retry_with_timestamp(id, now, effects);
         }
         if !later.is_empty() {
-            let ballot = Ballot::open(std::mem::take(later), std::mem::take(replies), effects);
+            let ballot = VoteState::open(std::mem::take(later), std::mem::take(replies), effects);
             txn.phase = Phase::Voting(ballot);
             return;
         }
         let replies = in_order(replies);
         let has_failed =
             |replies: &Replies| (0..replies.len()).any(|index| M::has_failed(replies.get(index)));
-        if txn.work.is_one && replies.iter().any(has_failed) {
-            return self.on_obstacle(id, Ended::Done(replies), effects);
+        if txn.request.is_all_or_nothing && replies.iter().any(has_failed) {
+            return self.on_rejected(id, TxnResult::Done(replies), effects);
         }
         txn.phase = Phase::Deciding { replies, since: waited, asked: waited };
         let primary = txn.primary;
-        self.ask_decision(id, primary, effects);
+        self.request_decision(id, primary, effects);
     }
 
-    fn on_decided(&mut self, id: TxnId, verdict: Verdict, now: Now, effects: &mut Vec<TxnEffect>) {
+    fn on_decided(
+        &mut self,
+        id: TxnId,
+        decision: Decision,
+        now: Now,
+        effects: &mut Vec<TxnEffect>,
+    ) {
         let Some(txn) = self.current(id) else { return };
         let Phase::Deciding { replies, .. } = &mut txn.phase else {
-            return match verdict {
-                Verdict::Commit => self.on_committed(id, now, effects),
-                Verdict::Abort => self.on_refused(id, None, now, effects),
+            return match decision {
+                Decision::Commit => self.on_committed(id, now, effects),
+                Decision::Abort => self.on_refused(id, None, now, effects),
             };
         };
-        if verdict == Verdict::Abort {
-            // A participant asked first, and the primary logged an abort.
+        if decision == Decision::Abort {
+            // A participant queried the outcome first, so the primary logged an abort.
             self.fail(id, now, effects);
             return;
         }
         let replies = std::mem::take(replies);
         let primary = txn.primary;
-        let others = txn.work.shares.iter().map(|(id, _)| *id).filter(|id| *id != primary);
+        let others = txn.request.parts.iter().map(|(id, _)| *id).filter(|id| *id != primary);
         for partition in others {
-            let decide = Decide { txn: id, verdict, primary, deciding: false };
+            let decide = Decide { txn: id, decision, primary, deciding: false };
             effects.push(TxnEffect::Partition(partition, ToPartition::Decide(decide)));
         }
         if self.committed.len() >= COMMITS_REMEMBERED {
@@ -867,7 +901,7 @@ impl<M: Machine> Transactions<M> {
     ) {
         let Some(txn) = self.current(id) else { return };
         let Phase::Confirming { waiting, held, replies } = &mut txn.phase else { return };
-        if !heard(waiting, partition) {
+        if !received(waiting, partition) {
             return;
         }
         *held &= held_there;
@@ -882,9 +916,9 @@ impl<M: Machine> Transactions<M> {
         }
     }
 
-    /// A participant says why the transaction must not be executed. A voter says so in place of
-    /// logging its prepare.
-    fn on_obstacle(&mut self, id: TxnId, ended: Ended, effects: &mut Vec<TxnEffect>) {
+    /// Aborts a transaction that must not be executed, and returns `ended` to its client. This is
+    /// safe during voting, because a voter reports such a rejection instead of logging its prepare.
+    fn on_rejected(&mut self, id: TxnId, ended: TxnResult, effects: &mut Vec<TxnEffect>) {
         let Some(txn) = self.current(id) else { return };
         if matches!(txn.phase, Phase::Locking { .. } | Phase::Preparing { .. } | Phase::Voting(_)) {
             self.end(id.sequence, ended, effects);
@@ -892,16 +926,16 @@ impl<M: Machine> Transactions<M> {
     }
 
     fn on_wound(&mut self, id: TxnId, now: Now, effects: &mut Vec<TxnEffect>) {
-        self.bundling.note_wound();
+        self.group_commit.note_wound();
         let Some(txn) = self.current(id) else { return };
         let wounded = match txn.phase {
-            Phase::Voting(_) if kept(Rule::AllPreparedIsCommitted) => {
-                return self.urge(id, Urge::Wound, now, effects);
+            Phase::Voting(_) if enabled(Rule::AllPreparedIsCommitted) => {
+                return self.poll_voters(id, PollReason::Wound, now, effects);
             }
             Phase::Locking { .. } | Phase::Preparing { .. } | Phase::Voting(_) => true,
-            // Its locks are being given up already.
+            // The locks are already being released.
             Phase::Confirming { .. } | Phase::Pausing { .. } => false,
-            Phase::Deciding { .. } => !kept(Rule::DecisionIgnoresWounds),
+            Phase::Deciding { .. } => !enabled(Rule::DecisionIgnoresWounds),
         };
         if wounded {
             self.counts.wounds += 1;
@@ -910,19 +944,19 @@ impl<M: Machine> Transactions<M> {
         }
     }
 
-    fn knowledge(&self, id: TxnId) -> Knowledge {
+    fn status(&self, id: TxnId) -> TxnStatus {
         if self.committed.contains(&id) {
-            return Knowledge::Committed;
+            return TxnStatus::Committed;
         }
         match self.active.get(&id.sequence) {
-            Some(txn) if txn.id == id => Knowledge::Undecided,
-            // No commit of it will be sent any more.
-            _ => Knowledge::Aborted,
+            Some(txn) if txn.id == id => TxnStatus::Undecided,
+            // This Coordinator will never send a commit for the attempt.
+            _ => TxnStatus::Aborted,
         }
     }
 
-    /// Ends an attempt that failed through no wound, and begins another, a bounded number of
-    /// times.
+    /// Aborts an attempt that failed for a reason other than a wound, and retries up to
+    /// [`FAILURES_MAX`] times.
     fn fail(&mut self, id: TxnId, now: Now, effects: &mut Vec<TxnEffect>) {
         let Some(txn) = self.current(id) else { return };
         txn.failures += 1;
@@ -932,7 +966,7 @@ impl<M: Machine> Transactions<M> {
         }
         self.abort(id.sequence, effects);
         if let Some(txn) = self.active.get(&id.sequence)
-            && let Some(refusal) = self.hopeless(&txn.work)
+            && let Some(refusal) = self.fail_fast_reason(&txn.request)
         {
             self.refuse(id.sequence, refusal, effects);
             return;
@@ -941,49 +975,50 @@ impl<M: Machine> Transactions<M> {
     }
 
     fn refuse(&mut self, sequence: u64, refusal: Refusal, effects: &mut Vec<TxnEffect>) {
-        self.end(sequence, Ended::Refused(refusal), effects);
+        self.end(sequence, TxnResult::Refused(refusal), effects);
     }
 
-    /// Aborts a transaction for good. A bundle is dissolved by the next tick: the reason may be one member's.
-    fn end(&mut self, sequence: u64, ended: Ended, effects: &mut Vec<TxnEffect>) {
+    /// Aborts a transaction without retrying. A group commit is instead split up by the next tick,
+    /// because only one member may be at fault.
+    fn end(&mut self, sequence: u64, ended: TxnResult, effects: &mut Vec<TxnEffect>) {
         self.abort(sequence, effects);
-        match self.active.get_mut(&sequence).filter(|txn| txn.is_bundle()) {
-            Some(bundle) => bundle.phase = Phase::Pausing { until: 0, lacking: bundle.primary },
-            None => self.answer(sequence, ended, effects),
+        match self.active.get_mut(&sequence).filter(|txn| txn.is_group_commit()) {
+            Some(bundle) => bundle.phase = Phase::Pausing { until: 0, leaderless: bundle.primary },
+            None => self.finish(sequence, ended, effects),
         }
     }
 
     fn abort(&mut self, sequence: u64, effects: &mut Vec<TxnEffect>) {
         let Some(txn) = self.active.get(&sequence) else { return };
         self.counts.aborts += 1;
-        txn.tell(Verdict::Abort, effects);
+        txn.broadcast_decision(Decision::Abort, effects);
     }
 
     fn done(&mut self, id: TxnId, replies: Vec<Replies>, effects: &mut Vec<TxnEffect>) {
         let Some(txn) = self.active.get(&id.sequence) else { return };
         self.counts.commits += txn.members.len().max(1) as u64;
-        self.answer(id.sequence, Ended::Done(replies), effects);
+        self.finish(id.sequence, TxnResult::Done(replies), effects);
     }
 }
 
 impl Txn {
-    fn is_bundle(&self) -> bool {
+    fn is_group_commit(&self) -> bool {
         !self.members.is_empty()
     }
 
-    /// Tells all participants how the attempt has ended.
-    fn tell(&self, verdict: Verdict, effects: &mut Vec<TxnEffect>) {
-        for (partition, _) in &self.work.shares {
-            let decide = Decide { txn: self.id, verdict, primary: self.primary, deciding: false };
+    /// Sends the attempt's outcome to all participants.
+    fn broadcast_decision(&self, decision: Decision, effects: &mut Vec<TxnEffect>) {
+        for (partition, _) in &self.request.parts {
+            let decide = Decide { txn: self.id, decision, primary: self.primary, deciding: false };
             effects.push(TxnEffect::Partition(*partition, ToPartition::Decide(decide)));
         }
     }
 }
 
-/// A share of operations only.
-impl From<quorate_batch::Batch> for Share {
-    fn from(batch: quorate_batch::Batch) -> Share {
-        Share { batch, ..Share::default() }
+/// Creates a part that consists only of operations.
+impl From<quorate_batch::Batch> for TxnPart {
+    fn from(batch: quorate_batch::Batch) -> TxnPart {
+        TxnPart { batch, ..TxnPart::default() }
     }
 }
 

@@ -1,18 +1,79 @@
-//! Transactions over several partitions: locks, the commit protocol, and its Coordinator.
+//! Transactions across partitions: locking, the commit protocol and the Coordinator.
 //!
-//! [`protocol`] has the messages, [`coordinator`] what the node does where a transaction began. A
-//! participant locks keys in its [`lock_table`]; requests that wait are queued in [`lock_queue`].
-//! What it does with its log is decided in `quorate_partition`. The rules that all of them follow
-//! are in [`quorate_base::rules`].
+//! Each partition has its own log, but `MSET a 1 b 2` must be atomic even if its keys are on
+//! different nodes. This crate makes such commands serialisable with two-phase locking, and atomic
+//! with a one-round commit (Cornus, Guo et al., VLDB 2022). It performs no I/O.
+//!
+//! # Terms
+//!
+//! - The **Coordinator** runs a transaction on the client's node. It logs nothing.
+//! - A **participant** is a partition that runs one **part** of the transaction.
+//! - An **intent** is a part that is logged and holds its locks, but is not applied yet.
+//! - A **voter** is a participant whose logged prepare is its vote to commit.
+//! - The **primary** is the participant that determines the outcome if the Coordinator fails.
+//! - An **attempt** is one try. An older waiter **wounds** a younger lock holder, which aborts its
+//!   attempt and retries. This prevents deadlock.
+//!
+//! # Example
+//!
+//! ```text
+//! client        Coordinator      leader of a      leader of b
+//!   │ MSET a 1 b 2 ▶ ├─ Prepare ────▶ lock, log        │
+//!   │                ├─ Prepare ─────────────────────▶ lock, log
+//!   │                │      ═══ committed: both are logged ═══
+//!   │                ◀──── Voted ─────┤◀─── Votes ────▶│
+//!   ◀───── +OK ──────◀──── Voted ──────────────────────┤
+//!   │                           apply, unlock    apply, unlock
+//! ```
+//!
+//! **An attempt is committed once every voter has logged its prepare.** If the Coordinator dies,
+//! the primary polls the voters. A voter without the prepare logs a refusal, which aborts the
+//! attempt.
+//!
+//! # Commit paths
+//!
+//! The first matching row applies. The rows that name a [`Mode`](protocol::Mode) normally span
+//! several partitions.
+//!
+//! | Kind of command | Examples | Path |
+//! | --- | --- | --- |
+//! | Keys of an eventual table | `SET`, `MSET` | No transaction: each key is independent. |
+//! | Keys of one partition | `SET`, `MSET {u}a 1 {u}b 2` | No Coordinator: a write is one log entry. |
+//! | Scan or count | `SCAN`, `KEYS`, `DBSIZE` | No transaction: each partition is read separately. |
+//! | `MULTI` that writes on one partition | `MULTI` with `INCR` | One prepare, which commits when applied. |
+//! | Lua script on one partition's unlocked keys | `EVAL`, `FCALL` | No Coordinator: its writes are one log entry. |
+//! | Any other Lua script | `EVAL`, `FCALL` | `Interactive`: lock and read on demand, then prepare. |
+//! | Depends on a small part of another value | `LMOVE`, `SMOVE` | `Ask`: lock, query, prepare the derived writes. |
+//! | Depends on other whole values | `RENAME`, `MSETNX`, `SUNION`; `MULTI` with these or `LMOVE` | `Gather`: lock, fetch, evaluate, prepare any changed keys. |
+//! | Independent reads | `MGET`, `EXISTS` | `Read`: lock and read, then confirm the locks. Nothing is logged. |
+//! | Write whose replies can prevent the commit | `XREADGROUP` | `Write` without voters: prepare, then the primary logs a decision. |
+//! | Write that involves a TTL | `MULTI` with `EXPIRE` | `Write`, after a lock round that fixes one timestamp. |
+//! | Independent writes | `MSET`, `DEL`, `FLUSHDB` | `Write`: one round, as above. Small writes may share a group commit. |
+//!
+//! The voters are the logged participants with the most replicas, and any others prepare first.
+//! Without voters, the primary decides. Up to four voters exchange votes directly. With more
+//! voters, with non-voters or in a group commit, the Coordinator announces the outcome.
+//! `docs/commit.md` describes the failure cases.
+//!
+//! # Modules
+//!
+//! - [`protocol`] defines the messages, and [`prepared_part`] the log format of a prepare.
+//! - [`coordinator`] is the Coordinator, and [`timeout_clock`] its timeout clock.
+//! - [`lock_requests`] computes the locks of a part, [`lock_table`] stores locks, and [`lock_queue`]
+//!   orders the waiters.
+//! - [`maps`] has containers for per-transaction state.
+//!
+//! The participant's side is in `quorate_partition`. The safety rules are in
+//! [`quorate_base::rules`].
 
 #![forbid(unsafe_code)]
 
-pub mod claims;
 pub mod coordinator;
 pub mod lock_queue;
+pub mod lock_requests;
 pub mod lock_table;
 pub mod maps;
-pub mod patience;
+pub mod prepared_part;
 pub mod protocol;
-pub mod share;
+pub mod timeout_clock;
 mod wire;

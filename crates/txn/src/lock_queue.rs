@@ -1,57 +1,59 @@
-//! The lock queue: the requests that wait for contended keys, two-phase locking with wound-wait.
+//! The queue of requests that wait for contended keys: two-phase locking with wound-wait.
 //!
-//! The lock itself is in its Bucket's lock table; a request that finds the key free sets it there
-//! and sends no message. Only a request that finds it locked, or waited for, comes here. So the
-//! lock queue knows contended granules alone, and its knowledge is exact: from a granule's first
-//! [`Acquire`] to its [`ToLocks::Uncontended`] the Bucket sends every newcomer and every release of
-//! it, in order, and sets no lock on it without a grant.
+//! Locks are stored in each Bucket's lock table. A request for a free key takes the lock there and
+//! sends no message. A request comes here only if a key is locked or has waiters.
+//!
+//! The queue therefore tracks only contended keys, but tracks them exactly. Between a key's first
+//! [`Acquire`] and its [`ToLocks::Uncontended`], the Bucket reports every request and release in
+//! order, and locks the key only after a grant.
 //!
 //! ```text
-//!  Bucket: conflict ── Acquire ──▶ queue by age ── all claims free ──▶ Grant ──▶ Bucket locks, runs
-//!  Bucket: lock gone ── Released ──▶ look at the granule's watchers
+//!  Bucket: conflict ── Acquire ──▶ queue by age ── all keys free ──▶ Grant ──▶ Bucket locks, runs
+//!  Bucket: unlock ── Released ──▶ re-examine the key's watchers
 //!  waiter older than a holder ──▶ Wound ──▶ the holder's Coordinator aborts and retries
 //! ```
 //!
-//! A request waits for all of its claims and holds none meanwhile; but it keeps its place in every
-//! queue, so no younger request overtakes it. Every edge of the waits-for graph therefore leads
-//! from a younger request to an older one, or is being wounded: no cycle can last (Rosenkrantz,
+//! A request acquires all its locks at once and holds none while it waits. It keeps its position in
+//! every queue, so no younger request overtakes it. Every edge of the waits-for graph thus leads
+//! from a younger request to an older one, or to a wounded one. No cycle can persist (Rosenkrantz,
 //! Stearns and Lewis 1978).
 //!
-//! **Costs.** A request may have a million claims. It *watches* one of them, one that is not free,
-//! and is looked at again only when that granule changes; then it goes on to its next claim that is
-//! not free, round and round (the watched literals of SAT solvers, Moskewicz et al. 2001). So
-//! a request and the release of its locks cost a step a claim, however many granules change one
-//! after the other. [`LockQueue::work`] takes as many steps as it is allowed and is called again:
-//! the thread that carries the node's links never waits for a long request.
+//! **Cost.** A request may need a million locks. It *watches* one unavailable key, and is
+//! re-examined only when that key changes. The search for the next unavailable key resumes there
+//! and wraps around, like watched literals in SAT solvers (Moskewicz et al. 2001). Acquiring and
+//! releasing thus cost a few steps per lock, even if the keys change one at a time.
+//!
+//! [`LockQueue::work`] stops when its step budget is spent and resumes on the next call. A large
+//! request therefore never blocks the thread that serves the node's links.
 
-use crate::protocol::{Acquire, Granule, Holder, Ticket, ToLocks};
+use crate::protocol::{Acquire, Holder, LockKey, Ticket, ToLocks};
 use hashbrown::HashMap;
 use quorate_base::ids::{Age, PartitionId, TxnId};
-use quorate_base::rules::{Rule, kept};
+use quorate_base::rules::{Rule, enabled};
 use quorate_store::tables::Access;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
-/// The whole partition's number.
-const WHOLE: Number = Number(0);
+/// The slot of the lock on the whole partition.
+const WHOLE: KeySlot = KeySlot(0);
 
-/// Places for messages that are kept while there are none.
-const INBOX_KEPT: usize = 64;
+/// The capacity that an empty inbox retains, in messages.
+const INBOX_CAPACITY_MIN: usize = 64;
 
-/// What the lock queue wants done.
+/// An action that the lock queue's caller must perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LockEffect {
-    /// The request has its turn: the Bucket locks its keys and runs it.
+    /// The request is granted: its Bucket must lock the keys and run it.
     Grant {
-        /// Where.
+        /// The partition.
         partition: PartitionId,
-        /// Which request.
+        /// The request.
         ticket: Ticket,
     },
-    /// An older request waits for this transaction: tell its Coordinator.
+    /// An older request is waiting for this transaction: notify its Coordinator.
     Wound {
-        /// The transaction in the way.
+        /// The younger transaction that holds the lock.
         txn: TxnId,
     },
 }
@@ -59,51 +61,52 @@ pub enum LockEffect {
 /// The lock manager's state.
 #[derive(Debug, Default)]
 pub struct LockQueue {
-    /// What the Buckets said and was not dealt with yet. The front may be half done: what was dealt
-    /// with is gone from it.
+    /// Unprocessed messages from the Buckets. The first may be partly processed, and then holds
+    /// only the remaining items.
     inbox: VecDeque<ToLocks>,
-    /// Where what was said last may have made something possible.
+    /// The partition of the last message, in which requests may have become grantable.
     changed: Option<PartitionId>,
     partitions: BTreeMap<PartitionId, Queues>,
 }
 
-/// One partition's contended granules.
+/// The wait queues of one partition's contended keys.
 #[derive(Debug)]
 struct Queues {
-    /// Looked up by granule only: no order of it is ever seen.
-    numbers: HashMap<Granule, Number, foldhash::fast::FixedState>,
-    /// By [`Number`]; the whole partition is the first.
-    granules: Vec<Contended>,
-    /// Numbers that are not in use.
-    free: Vec<Number>,
+    /// The slot of each contended key. Never iterated, so hash order cannot affect the output.
+    slots: HashMap<LockKey, KeySlot, foldhash::fast::FixedState>,
+    /// The state of each key, indexed by [`KeySlot`]. The first element is the whole partition.
+    keys: Vec<Contended>,
+    /// Unused slots.
+    free: Vec<KeySlot>,
     waiting: BTreeMap<Ticket, LockWaiter>,
     /// The waiters, oldest first.
     order: BTreeSet<QueuePlace>,
-    /// The waiters that watch the whole partition. Not all of them claim it.
+    /// The waiters that watch the whole partition. Some need only a key, and are blocked by a
+    /// partition lock.
     watch_whole: BTreeSet<QueuePlace>,
-    /// Transactions that hold something, as far as is known here.
-    holding: BTreeMap<TxnId, Holding>,
-    /// What was granted to transactions whose Bucket may not know yet.
+    /// The transactions that are known to hold locks.
+    holding: BTreeMap<TxnId, HeldLocks>,
+    /// Grants to transactions that their Bucket may not have received yet.
     granted: BTreeMap<Ticket, Granted>,
-    /// Granules that changed, and whose watchers were not looked at yet.
-    changed: VecDeque<Number>,
+    /// Keys that changed and whose watchers have not been re-examined yet.
+    changed: VecDeque<KeySlot>,
 }
 
-/// A contended granule, within its partition.
+/// The slot of a contended key in its partition's table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Number(u32);
+struct KeySlot(u32);
 
-/// A waiter's place in a queue: the older comes first.
+/// A waiter's position in a queue. Older waiters come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct QueuePlace {
     age: Age,
     ticket: Ticket,
 }
 
-/// A claim of a granule that is known here.
+/// A requested lock, with its key resolved to a slot.
 #[derive(Clone, Copy, Debug)]
-struct Want {
-    number: Number,
+struct WantedLock {
+    number: KeySlot,
     access: Access,
 }
 
@@ -111,35 +114,35 @@ struct Want {
 struct LockWaiter {
     place: QueuePlace,
     owner: Option<TxnId>,
-    wants: Vec<Want>,
-    /// A claim that is not free, and the granule that keeps it from being so: the request need not
-    /// be looked at until that changes.
+    wants: Vec<WantedLock>,
+    /// The index of an unavailable lock in `wants`. `watching` is the key that blocks this lock,
+    /// and the request is not re-examined until that key changes.
     watched: usize,
-    watching: Option<Number>,
+    watching: Option<KeySlot>,
 }
 
-/// A transaction's locks in the partition, summed up.
+/// A summary of one transaction's locks in the partition.
 #[derive(Debug)]
-struct Holding {
+struct HeldLocks {
     age: Age,
-    /// Granules held, and how many of them to write.
-    granules: usize,
-    written: usize,
-    /// The request that was granted them, until its Bucket is known to have heard.
+    /// The number of locks held. `write_locks` counts the write locks among them.
+    locks: usize,
+    write_locks: usize,
+    /// The latest granted request, until the Bucket is known to have received the grant.
     ticket: Option<Ticket>,
 }
 
 #[derive(Debug)]
 struct Granted {
     txn: TxnId,
-    /// In the order of their numbers.
-    wants: Vec<Want>,
+    /// The granted locks, sorted by slot.
+    wants: Vec<WantedLock>,
 }
 
 #[derive(Debug, Default)]
 struct Contended {
     holders: SmallVec<[Holder; 1]>,
-    /// In order of their places.
+    /// The waiters, oldest first.
     queue: VecDeque<QueueEntry>,
 }
 
@@ -147,23 +150,23 @@ struct Contended {
 struct QueueEntry {
     place: QueuePlace,
     access: Access,
-    /// Whether the request watches this granule.
+    /// Whether the request watches this key.
     watching: bool,
 }
 
 impl LockQueue {
-    /// An empty lock queue.
+    /// Creates an empty lock queue.
     pub fn new() -> LockQueue {
         LockQueue::default()
     }
 
-    /// Takes one message from a Bucket. It is dealt with by [`LockQueue::work`].
+    /// Enqueues a message from a Bucket, to be processed by [`LockQueue::work`].
     pub fn push(&mut self, message: ToLocks) {
         self.inbox.push_back(message);
     }
 
-    /// Deals with what the Buckets said, in about so many steps, and counts them down; a step is
-    /// a claim looked at. Tells whether that was all.
+    /// Processes queued messages until roughly `steps` steps are spent, and decrements `steps`. One
+    /// step examines one lock. Returns true if no work remains.
     pub fn work(&mut self, steps: &mut usize, effects: &mut Vec<LockEffect>) -> bool {
         loop {
             if let Some(partition) = self.changed {
@@ -180,18 +183,18 @@ impl LockQueue {
             let Some(message) = self.inbox.front_mut() else { break };
             let partition = message.partition();
             let queues = self.partitions.entry(partition).or_default();
-            if *steps == 0 || !queues.take(message, steps, effects) {
+            if *steps == 0 || !queues.process(message, steps, effects) {
                 return false;
             }
             self.inbox.pop_front();
             self.changed = Some(partition);
         }
-        self.inbox.shrink_to(INBOX_KEPT);
+        self.inbox.shrink_to(INBOX_CAPACITY_MIN);
         true
     }
 
-    /// Sends every wound that is still due again, for what each request watches: a wound may have
-    /// been lost on its way.
+    /// Resends the wounds for the lock that each request watches, because a wound may have been
+    /// lost.
     pub fn tick(&self, effects: &mut Vec<LockEffect>) {
         for queues in self.partitions.values() {
             let mut wounded = BTreeSet::new();
@@ -204,12 +207,12 @@ impl LockQueue {
         }
     }
 
-    /// How many requests wait.
+    /// Returns the number of waiting requests.
     pub fn waiting(&self) -> usize {
         self.partitions.values().map(|queues| queues.waiting.len()).sum()
     }
 
-    /// Whether nothing is contended.
+    /// Returns whether no key is contended and no message is queued.
     pub fn is_empty(&self) -> bool {
         self.inbox.is_empty() && self.partitions.is_empty()
     }
@@ -218,8 +221,8 @@ impl LockQueue {
 impl Default for Queues {
     fn default() -> Queues {
         Queues {
-            numbers: HashMap::default(),
-            granules: vec![Contended::default()],
+            slots: HashMap::default(),
+            keys: vec![Contended::default()],
             free: Vec::new(),
             waiting: BTreeMap::new(),
             order: BTreeSet::new(),
@@ -232,8 +235,8 @@ impl Default for Queues {
 }
 
 impl Queues {
-    /// Deals with a message as far as the steps go. Tells whether that was all of it.
-    fn take(
+    /// Processes a message within the step budget. Returns true if the message is finished.
+    fn process(
         &mut self,
         message: &mut ToLocks,
         steps: &mut usize,
@@ -245,19 +248,21 @@ impl Queues {
                 *steps = steps.saturating_sub(self.cancel(*ticket));
                 true
             }
-            ToLocks::Released { granules, txn, .. } => each(granules, steps, |granule| {
-                if let Some(number) = self.numbers.get(&granule) {
-                    self.release(*number, *txn);
-                }
-            }),
+            ToLocks::Released { granules, txn, .. } => {
+                drain_within_budget(granules, steps, |granule| {
+                    if let Some(number) = self.slots.get(&granule) {
+                        self.release(*number, *txn);
+                    }
+                })
+            }
             ToLocks::Uncontended { granules, .. } => {
-                each(granules, steps, |granule| self.forget(&granule))
+                drain_within_budget(granules, steps, |granule| self.forget(&granule))
             }
         }
     }
 
     fn is_idle(&self) -> bool {
-        self.numbers.is_empty() && self.waiting.is_empty()
+        self.slots.is_empty() && self.waiting.is_empty()
     }
 
     fn acquire(
@@ -266,10 +271,10 @@ impl Queues {
         steps: &mut usize,
         effects: &mut Vec<LockEffect>,
     ) -> bool {
-        let Acquire { ticket, age, owner, claims, holders, .. } = acquire;
+        let Acquire { ticket, age, owner, locks, holders, .. } = acquire;
         let place = QueuePlace { age: *age, ticket: *ticket };
-        let told = each(holders, steps, |(granule, holder)| {
-            let number = self.number(granule);
+        let told = drain_within_budget(holders, steps, |(granule, holder)| {
+            let number = self.slot_for(granule);
             self.hold(number, holder);
         });
         if !told {
@@ -278,15 +283,15 @@ impl Queues {
         let mut entering = self.waiting.remove(ticket).unwrap_or_else(|| LockWaiter {
             place,
             owner: *owner,
-            wants: Vec::with_capacity(claims.len()),
+            wants: Vec::with_capacity(locks.len()),
             watched: 0,
             watching: None,
         });
         let mut wounded = BTreeSet::new();
-        let entered = each(claims, steps, |claim| {
-            let number = self.number(claim.granule);
-            let want = Want { number, access: claim.access };
-            self.granules[number.index()].enter(place, claim.access);
+        let entered = drain_within_budget(locks, steps, |claim| {
+            let number = self.slot_for(claim.key);
+            let want = WantedLock { number, access: claim.access };
+            self.keys[number.index()].enter(place, claim.access);
             self.wound(&entering, want, &mut wounded);
             entering.wants.push(want);
         });
@@ -295,61 +300,61 @@ impl Queues {
         if entered {
             let new = self.order.insert(place);
             assert!(new, "a ticket is used once");
-            *steps = steps.saturating_sub(self.consider(place, acquire.partition, effects));
+            *steps = steps.saturating_sub(self.try_grant(place, acquire.partition, effects));
         }
         entered
     }
 
-    /// The number of a granule, which is contended from now on.
-    fn number(&mut self, granule: Granule) -> Number {
-        if granule == Granule::Whole {
-            return *self.numbers.entry(granule).or_insert(WHOLE);
+    /// Returns the slot of a key, allocating one if the key was not contended.
+    fn slot_for(&mut self, granule: LockKey) -> KeySlot {
+        if granule == LockKey::Whole {
+            return *self.slots.entry(granule).or_insert(WHOLE);
         }
-        *self.numbers.entry(granule).or_insert_with(|| {
+        *self.slots.entry(granule).or_insert_with(|| {
             self.free.pop().unwrap_or_else(|| {
-                self.granules.push(Contended::default());
-                Number(self.granules.len() as u32 - 1)
+                self.keys.push(Contended::default());
+                KeySlot(self.keys.len() as u32 - 1)
             })
         })
     }
 
-    /// Notes a lock, unless it is known.
-    fn hold(&mut self, number: Number, holder: Holder) {
-        let holders = &mut self.granules[number.index()].holders;
+    /// Records a lock holder, unless it is already recorded.
+    fn hold(&mut self, number: KeySlot, holder: Holder) {
+        let holders = &mut self.keys[number.index()].holders;
         if holders.iter().any(|known| known.txn == holder.txn) {
             return;
         }
         holders.push(holder);
-        let holding = self.holding.entry(holder.txn).or_insert(Holding {
+        let holding = self.holding.entry(holder.txn).or_insert(HeldLocks {
             age: holder.age,
-            granules: 0,
-            written: 0,
+            locks: 0,
+            write_locks: 0,
             ticket: None,
         });
-        holding.granules += 1;
-        holding.written += usize::from(holder.access == Access::Write);
+        holding.locks += 1;
+        holding.write_locks += usize::from(holder.access == Access::Write);
     }
 
-    /// A transaction holds the granule no more.
-    fn release(&mut self, number: Number, txn: TxnId) {
-        let Contended { holders, queue } = &mut self.granules[number.index()];
+    /// Records that a transaction has released a lock.
+    fn release(&mut self, number: KeySlot, txn: TxnId) {
+        let Contended { holders, queue } = &mut self.keys[number.index()];
         let Some(found) = holders.iter().position(|holder| holder.txn == txn) else { return };
         let holder = holders.remove(found);
         if !queue.is_empty() {
             self.changed.push_back(number);
         }
-        self.holds_less(number, holder);
+        self.decrement_holding(number, holder);
     }
 
-    /// What is left of a transaction's locks without this one.
-    fn holds_less(&mut self, number: Number, holder: Holder) {
+    /// Subtracts one lock from its holder's summary.
+    fn decrement_holding(&mut self, number: KeySlot, holder: Holder) {
         let Some(holding) = self.holding.get_mut(&holder.txn) else { return };
-        holding.granules -= 1;
+        holding.locks -= 1;
         let written = holder.access == Access::Write;
-        holding.written -= usize::from(written);
-        let (none, unwritten) = (holding.granules == 0, written && holding.written == 0);
-        // The Bucket has heard of the grant, for it gives up what it was granted. What the transaction held
-        // before it asked for more says nothing about that.
+        holding.write_locks -= usize::from(written);
+        let (none, unwritten) = (holding.locks == 0, written && holding.write_locks == 0);
+        // Releasing a granted lock proves that the Bucket received the grant. Releasing a lock from
+        // an earlier request of the same transaction does not.
         let is_of = |granted: &Granted| {
             granted.wants.binary_search_by_key(&number.0, |want| want.number.0).is_ok()
         };
@@ -372,7 +377,7 @@ impl Queues {
         }
     }
 
-    /// Gives up a request, waiting or just granted. Returns the steps that took.
+    /// Cancels a request that is waiting or was just granted. Returns the number of steps used.
     fn cancel(&mut self, ticket: Ticket) -> usize {
         if self.waiting.contains_key(&ticket) {
             let waiter = self.leave(ticket);
@@ -380,7 +385,7 @@ impl Queues {
             self.changed.extend(wants.iter().map(|want| want.number));
             return wants.len();
         }
-        // The grant crossed the cancellation: the Bucket never set the locks.
+        // The grant and the cancellation crossed, so the Bucket never took the locks.
         let Some(Granted { txn, wants }) = self.granted.remove(&ticket) else { return 1 };
         for want in &wants {
             self.release(want.number, txn);
@@ -388,28 +393,28 @@ impl Queues {
         wants.len()
     }
 
-    fn forget(&mut self, granule: &Granule) {
-        let Some(number) = self.numbers.remove(granule) else { return };
-        let contended = std::mem::take(&mut self.granules[number.index()]);
+    fn forget(&mut self, granule: &LockKey) {
+        let Some(number) = self.slots.remove(granule) else { return };
+        let contended = std::mem::take(&mut self.keys[number.index()]);
         assert!(contended.queue.is_empty(), "a granule that a request waits for is contended");
         for holder in contended.holders {
-            self.holds_less(number, holder);
+            self.decrement_holding(number, holder);
         }
         if number != WHOLE {
             self.free.push(number);
         }
     }
 
-    /// Takes a request out of all queues.
+    /// Removes a request from all queues.
     fn leave(&mut self, ticket: Ticket) -> Option<LockWaiter> {
         let waiter = self.waiting.remove(&ticket)?;
         for want in &waiter.wants {
-            self.granules[want.number.index()].leave(waiter.place);
+            self.keys[want.number.index()].leave(waiter.place);
         }
         let oldest = self.order.first() == Some(&waiter.place);
         self.order.remove(&waiter.place);
         self.watch_whole.remove(&waiter.place);
-        // A claim of the whole partition waits for all older requests.
+        // A request for the whole partition waits for all older requests.
         let whole = waiter.wants.iter().any(|want| want.number == WHOLE);
         if oldest || whole {
             self.whole_changed();
@@ -417,7 +422,8 @@ impl Queues {
         Some(waiter)
     }
 
-    /// Grants what the changed granules have made possible, oldest first.
+    /// Re-examines the watchers of changed keys, oldest first, and grants the unblocked ones.
+    /// Returns false if the step budget ran out.
     fn advance(
         &mut self,
         partition: PartitionId,
@@ -427,9 +433,9 @@ impl Queues {
         while let Some(number) = self.changed.pop_front() {
             let mut after = None;
             while let Some(next) = self.watcher(number, after) {
-                *steps = steps.saturating_sub(self.consider(next, partition, effects));
-                // No younger request can have what an older one waits for to write.
-                let stays = self.granules[number.index()].access(next);
+                *steps = steps.saturating_sub(self.try_grant(next, partition, effects));
+                // A request that still waits to write this key blocks all younger requests for it.
+                let stays = self.keys[number.index()].access(next);
                 let held_up = match number {
                     WHOLE => stays.is_some(),
                     _ => stays == Some(Access::Write),
@@ -447,23 +453,23 @@ impl Queues {
         true
     }
 
-    /// The oldest request that watches the granule, or the next one after that: none behind one
-    /// that waits for it to write and watches something else.
-    fn watcher(&self, number: Number, after: Option<QueuePlace>) -> Option<QueuePlace> {
+    /// Returns the oldest request behind `after` that watches the key. The search stops at a
+    /// waiting writer that watches another key, because that writer blocks all requests behind it.
+    fn watcher(&self, number: KeySlot, after: Option<QueuePlace>) -> Option<QueuePlace> {
         if number == WHOLE {
             let from = after.map_or(Bound::Unbounded, Bound::Excluded);
             return self.watch_whole.range((from, Bound::Unbounded)).next().copied();
         }
-        let queue = &self.granules[number.index()].queue;
+        let queue = &self.keys[number.index()].queue;
         let from = after.map_or(0, |after| queue.partition_point(|queued| queued.place <= after));
         let mut rest = queue.range(from..);
         let next = rest.find(|queued| queued.watching || queued.access == Access::Write)?;
         next.watching.then_some(next.place)
     }
 
-    /// Looks at a request again: grants it, or has it watch a claim that is not free. Returns the
-    /// steps that took.
-    fn consider(
+    /// Re-examines a request: grants it, or makes it watch an unavailable lock. Returns the number
+    /// of steps used.
+    fn try_grant(
         &mut self,
         place: QueuePlace,
         partition: PartitionId,
@@ -473,7 +479,7 @@ impl Queues {
         let count = waiter.wants.len();
         let round = (0..count).map(|step| (step, (waiter.watched + step) % count));
         let obstacle = |(step, at): (usize, usize)| {
-            self.obstacle(waiter, waiter.wants[at]).map(|number| (step, at, number))
+            self.blocker(waiter, waiter.wants[at]).map(|number| (step, at, number))
         };
         let Some((step, at, number)) = round.into_iter().find_map(obstacle) else {
             self.grant(place.ticket, partition, effects);
@@ -483,9 +489,9 @@ impl Queues {
         step + 1
     }
 
-    /// What keeps a claim from being free: a lock on the granule or on the whole partition, or an
-    /// older request for either.
-    fn obstacle(&self, waiter: &LockWaiter, want: Want) -> Option<Number> {
+    /// Returns the key that blocks a requested lock, if any. The cause is a conflicting holder or
+    /// an older waiter, on the key itself or on the whole partition.
+    fn blocker(&self, waiter: &LockWaiter, want: WantedLock) -> Option<KeySlot> {
         let foreign = |txn: TxnId| Some(txn) != waiter.owner;
         let holds = |holder: &Holder| foreign(holder.txn) && conflict(want.access, holder.access);
         let older = |place: QueuePlace| place < waiter.place;
@@ -496,20 +502,20 @@ impl Queues {
                 .any(|(txn, holding)| foreign(*txn) && conflict(want.access, holding.access()));
             return (held || self.order.first().copied().is_some_and(older)).then_some(WHOLE);
         }
-        let whole = &self.granules[WHOLE.index()];
+        let whole = &self.keys[WHOLE.index()];
         let first = whole.queue.front().map(|queued| queued.place);
         if whole.holders.iter().any(holds) || first.is_some_and(older) {
             return Some(WHOLE);
         }
-        let own = &self.granules[want.number.index()];
+        let own = &self.keys[want.number.index()];
         let mut before = own.queue.iter().take_while(|queued| older(queued.place));
         let taken = own.holders.iter().any(holds)
             || before.any(|queued| conflict(want.access, queued.access));
         taken.then_some(want.number)
     }
 
-    /// From now on the request waits for this granule to change.
-    fn watch(&mut self, place: QueuePlace, at: usize, number: Number) {
+    /// Makes the request wait for a change to the key in slot `slot_for`.
+    fn watch(&mut self, place: QueuePlace, at: usize, number: KeySlot) {
         let Some(waiter) = self.waiting.get_mut(&place.ticket) else { return };
         waiter.watched = at;
         let before = waiter.watching.replace(number);
@@ -522,7 +528,7 @@ impl Queues {
             match number {
                 WHOLE if watching => drop(self.watch_whole.insert(place)),
                 WHOLE => drop(self.watch_whole.remove(&place)),
-                _ => self.granules[number.index()].watch(place, watching),
+                _ => self.keys[number.index()].watch(place, watching),
             }
         }
     }
@@ -531,7 +537,8 @@ impl Queues {
         let Some(mut waiter) = self.leave(ticket) else { return };
         effects.push(LockEffect::Grant { partition, ticket });
         let Some(txn) = waiter.owner else {
-            // It holds nothing beyond its own execution: those behind it may go on.
+            // A single operation holds no lock after it has run, so the waiters behind it may
+            // proceed.
             self.changed.extend(waiter.wants.iter().map(|want| want.number));
             return;
         };
@@ -548,9 +555,9 @@ impl Queues {
         self.granted.insert(ticket, Granted { txn, wants: waiter.wants });
     }
 
-    /// Adds the younger transactions that hold what the request wants.
-    fn wound(&self, waiter: &LockWaiter, want: Want, wounded: &mut BTreeSet<TxnId>) {
-        if !kept(Rule::OlderWounds) {
+    /// Adds to `wounded` the younger transactions whose locks conflict with `want`.
+    fn wound(&self, waiter: &LockWaiter, want: WantedLock, wounded: &mut BTreeSet<TxnId>) {
+        if !enabled(Rule::OlderWounds) {
             return;
         }
         let is_wounded = |txn: TxnId, age: Age, access: Access| {
@@ -563,8 +570,8 @@ impl Queues {
             wounded.extend(all.map(|(txn, _)| *txn));
             return;
         }
-        let own = &self.granules[want.number.index()].holders;
-        for holder in own.iter().chain(&self.granules[WHOLE.index()].holders) {
+        let own = &self.keys[want.number.index()].holders;
+        for holder in own.iter().chain(&self.keys[WHOLE.index()].holders) {
             if is_wounded(holder.txn, holder.age, holder.access) {
                 wounded.insert(holder.txn);
             }
@@ -595,29 +602,30 @@ impl Contended {
         }
     }
 
-    /// How a request wants the granule, while it waits.
+    /// Returns the access that a request needs to this key, or `None` if it is not waiting here.
     fn access(&self, place: QueuePlace) -> Option<Access> {
         self.find(place).ok().map(|at| self.queue[at].access)
     }
 }
 
-impl Holding {
+impl HeldLocks {
     fn access(&self) -> Access {
-        match self.written {
+        match self.write_locks {
             0 => Access::Read,
             _ => Access::Write,
         }
     }
 }
 
-impl Number {
+impl KeySlot {
     fn index(self) -> usize {
         self.0 as usize
     }
 }
 
-/// Takes things from the end as far as the steps go; tells whether that was all.
-fn each<T>(things: &mut Vec<T>, steps: &mut usize, mut take: impl FnMut(T)) -> bool {
+/// Pops and processes items, one per step, until the budget is spent. Returns true if no items
+/// remain.
+fn drain_within_budget<T>(things: &mut Vec<T>, steps: &mut usize, mut take: impl FnMut(T)) -> bool {
     while *steps > 0 {
         let Some(thing) = things.pop() else { return true };
         *steps -= 1;
@@ -633,15 +641,16 @@ fn conflict(one: Access, other: Access) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::Claim;
+    use crate::protocol::LockRequest;
     use quorate_base::ids::{Incarnation, NodeId, TableIndex};
     use quorate_testkit::golden::Args;
     use std::error::Error;
     use std::fmt::Write;
 
-    /// Scripts of one partition's queues. Transactions go by their age: `t5` is of age 5.
+    /// Runs golden tests against one partition's queues. Transactions are named by age: `t5` has
+    /// age 5.
     #[derive(Default)]
-    struct Script(LockQueue);
+    struct LockQueueRunner(LockQueue);
 
     const PARTITION: PartitionId = PartitionId(0);
 
@@ -653,17 +662,17 @@ mod tests {
         Age { time, node: NodeId(1), tie: time }
     }
 
-    fn claim(word: &str) -> Result<Claim, Box<dyn Error>> {
+    fn claim(word: &str) -> Result<LockRequest, Box<dyn Error>> {
         let (access, name) = word.split_once('.').ok_or("a claim is r.KEY or w.KEY")?;
         let access = if access == "w" { Access::Write } else { Access::Read };
-        let granule = match name {
-            "whole" => Granule::Whole,
-            name => Granule::Key(TableIndex::default(), name.into()),
+        let key = match name {
+            "whole" => LockKey::Whole,
+            name => LockKey::Key(TableIndex::default(), name.into()),
         };
-        Ok(Claim { granule, access })
+        Ok(LockRequest { key, access })
     }
 
-    impl goldenscript::Runner for Script {
+    impl goldenscript::Runner for LockQueueRunner {
         type Command = goldenscript::Command;
 
         fn run(
@@ -681,24 +690,25 @@ mod tests {
                     let mut holders = Vec::new();
                     if let Some((held, word)) = args.key("held", String::new())?.split_once('.') {
                         let held: u64 = held.parse()?;
-                        let Claim { granule, access } = claim(word)?;
-                        holders.push((granule, Holder { txn: txn(held), age: age(held), access }));
+                        let LockRequest { key, access } = claim(word)?;
+                        holders.push((key, Holder { txn: txn(held), age: age(held), access }));
                     }
-                    let claims = args.words().into_iter().map(claim).collect::<Result<_, _>>()?;
+                    let locks =
+                        args.positional().into_iter().map(claim).collect::<Result<_, _>>()?;
                     let acquire = Acquire {
                         ticket: Ticket(time),
                         partition: PARTITION,
                         age: age(time),
                         owner: (!single).then(|| txn(time)),
-                        claims,
+                        locks,
                         holders,
                     };
                     self.0.push(ToLocks::Acquire(acquire));
                 }
                 "release" => {
                     let txn = txn(args.next()?);
-                    for word in args.words() {
-                        let granules = vec![claim(word)?.granule];
+                    for word in args.positional() {
+                        let granules = vec![claim(word)?.key];
                         let released = ToLocks::Released { partition: PARTITION, granules, txn };
                         self.0.push(released);
                     }
@@ -709,8 +719,8 @@ mod tests {
                     self.0.push(cancel);
                 }
                 "forget" => {
-                    for word in args.words() {
-                        let granules = vec![claim(word)?.granule];
+                    for word in args.positional() {
+                        let granules = vec![claim(word)?.key];
                         self.0.push(ToLocks::Uncontended { partition: PARTITION, granules });
                     }
                 }
@@ -718,7 +728,7 @@ mod tests {
                 name => return Err(format!("no command {name}").into()),
             }
             args.end()?;
-            // A step at a time: where the work is cut changes nothing.
+            // Run one step at a time: the result must not depend on where the work is interrupted.
             while !self.0.work(&mut 1, &mut effects) {}
             let mut told = String::new();
             for effect in effects {
@@ -733,34 +743,34 @@ mod tests {
         }
     }
 
-    /// Many claims in common: all requests wait for one holder, and then for each other.
+    /// All requests need the same 20,000 keys. They wait for one holder, and then for each other.
     #[test]
-    fn a_claim_costs_a_few_steps_however_many_there_are() {
+    fn steps_per_lock_are_bounded() {
         const CLAIMS: u32 = 20_000;
         const REQUESTS: u64 = 6;
         const STEPS_A_CLAIM: usize = 10;
-        let key = |number: u32| Granule::Key(TableIndex::default(), number.to_be_bytes().to_vec());
-        let granules: Vec<Granule> = (0..CLAIMS).map(key).collect();
-        let write = |granule: &Granule| Claim { granule: granule.clone(), access: Access::Write };
+        let key = |number: u32| LockKey::Key(TableIndex::default(), number.to_be_bytes().to_vec());
+        let granules: Vec<LockKey> = (0..CLAIMS).map(key).collect();
+        let write = |granule: &LockKey| LockRequest { key: granule.clone(), access: Access::Write };
         let mut table = LockQueue::new();
         let (mut steps, mut effects) = (usize::MAX, Vec::new());
-        let acquire = |time, owner, claims, holders| {
+        let acquire = |time, owner, locks, holders| {
             let (ticket, partition, age) = (Ticket(time), PARTITION, age(time));
-            ToLocks::Acquire(Acquire { ticket, partition, age, owner, claims, holders })
+            ToLocks::Acquire(Acquire { ticket, partition, age, owner, locks, holders })
         };
         let held = Holder { txn: txn(1), age: age(1), access: Access::Write };
         for time in 2..2 + REQUESTS {
             let holders = granules.iter().filter(|_| time == 2);
             let holders = holders.map(|granule| (granule.clone(), held)).collect();
-            let claims = granules.iter().map(write).collect();
-            table.push(acquire(time, Some(txn(time)), claims, holders));
+            let locks = granules.iter().map(write).collect();
+            table.push(acquire(time, Some(txn(time)), locks, holders));
         }
-        // Single operations and one that wants everything come behind them.
+        // Queue a single operation and a request for the whole partition behind them.
         let (single, whole) = (2 + REQUESTS, 3 + REQUESTS);
         table.push(acquire(single, None, vec![write(&granules[0])], Vec::new()));
-        table.push(acquire(whole, Some(txn(whole)), vec![write(&Granule::Whole)], Vec::new()));
+        table.push(acquire(whole, Some(txn(whole)), vec![write(&LockKey::Whole)], Vec::new()));
         let mut holder = 1;
-        // One granule at a time, which is the worst way to hear of it.
+        // Release one key per message, which is the worst case.
         while holder <= 1 + REQUESTS {
             for granule in granules.iter().rev() {
                 let (granules, txn) = (vec![granule.clone()], txn(holder));
@@ -776,8 +786,8 @@ mod tests {
         let expected = (2..=whole)
             .map(|time| LockEffect::Grant { partition: PARTITION, ticket: Ticket(time) });
         assert_eq!(granted, expected.collect::<Vec<_>>());
-        let (used, claims) = (usize::MAX - steps, CLAIMS as usize * REQUESTS as usize);
-        assert!(used <= STEPS_A_CLAIM * claims, "{used} steps for {claims} claims");
+        let (used, locks) = (usize::MAX - steps, CLAIMS as usize * REQUESTS as usize);
+        assert!(used <= STEPS_A_CLAIM * locks, "{used} steps for {locks} claims");
     }
 
     #[test]
@@ -791,8 +801,8 @@ mod tests {
             "cancelled",
             "whole_partition",
         ] {
-            let path = format!("tests/scripts/locks/{name}");
-            goldenscript::run(&mut Script::default(), path).unwrap();
+            let path = format!("tests/golden/locks/{name}");
+            goldenscript::run(&mut LockQueueRunner::default(), path).unwrap();
         }
     }
 }

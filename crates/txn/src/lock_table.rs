@@ -1,248 +1,260 @@
-//! The locks on a partition's keys: their holders, and whether a request waits.
+//! The locks on one partition's keys: their holders and their number of waiters.
 //!
-//! The lock manager only orders the requests that wait. Most keys have none, so an operation asks
-//! [`LockTable::is_empty`] first and looks no further.
+//! The lock manager only orders the waiting requests. Most keys are not locked, so an operation
+//! checks [`LockTable::is_empty`] first and usually needs no lookup.
 
-use crate::protocol::{Claim, Granule, Holder};
+use crate::protocol::{Holder, LockKey, LockRequest};
 use hashbrown::{Equivalent, HashMap};
 use quorate_base::ids::{TableIndex, TxnId};
 use quorate_store::tables::Access;
 use smallvec::SmallVec;
 use std::hash::{Hash, Hasher};
 
-/// The lock on one granule.
+/// The lock on one key, or on the whole partition.
 #[derive(Debug, Default)]
 pub(crate) struct KeyLock {
     holders: SmallVec<[Holder; 1]>,
-    /// Requests for it that wait at the lock manager.
+    /// The number of requests that wait for this lock at the lock manager.
     waiting: u32,
-    /// Whether the lock manager knows of the granule, and so is told of every change.
-    told: bool,
+    /// Whether the lock manager tracks this lock. If so, every change must be reported to it.
+    is_tracked: bool,
 }
 
-/// What the lock manager must hear of a release.
+/// The report that the lock manager needs after a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Released {
-    /// Nothing: it does not know the granule.
-    Quietly,
-    /// That the holder is gone.
+    /// No report: the lock manager does not track the key.
+    Untracked,
+    /// Report the release.
     Contended,
-    /// That the holder is gone and no request waits: it may forget the granule.
+    /// Report the release, and that the key has no holders or waiters left and can be forgotten.
     LastOfContended,
 }
 
-/// All locks of a partition. Looked up by key only: no order of it is ever seen.
+/// All locks of a partition. No result depends on the hash order.
 #[derive(Debug, Default)]
 pub struct LockTable {
-    locks: HashMap<GranuleKey, KeyLock, foldhash::fast::FixedState>,
-    /// Requests that wait for the whole partition, and holders of it.
+    locks: HashMap<OwnedLockKey, KeyLock, foldhash::fast::FixedState>,
+    /// The number of requests that wait for the whole partition. `whole_held` counts its holders.
     whole_waiting: u32,
     whole_held: u32,
-    /// Locks that the lock manager does not know of.
-    untold: usize,
+    /// The number of locks that the lock manager does not track.
+    untracked: usize,
 }
 
-/// A granule as a hash key that a borrowed key can be compared with.
+/// A hash map key that can be compared with a borrowed key, so that lookups do not allocate.
 #[derive(Debug, PartialEq, Eq)]
-struct GranuleKey(Granule);
+struct OwnedLockKey(LockKey);
 
 #[derive(PartialEq, Eq)]
-struct GranuleRef<'a>(TableIndex, &'a [u8]);
+struct BorrowedLockKey<'a>(TableIndex, &'a [u8]);
 
-impl Hash for GranuleKey {
+impl Hash for OwnedLockKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
         match &self.0 {
-            Granule::Whole => state.write_u8(u8::MAX),
-            Granule::Key(table, key) => GranuleRef(*table, key).hash(state),
+            LockKey::Whole => state.write_u8(u8::MAX),
+            LockKey::Key(table, key) => BorrowedLockKey(*table, key).hash(state),
         }
     }
 }
 
-impl Hash for GranuleRef<'_> {
+impl Hash for BorrowedLockKey<'_> {
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write_u8(u8::from(self.0));
         state.write(self.1);
     }
 }
 
-impl Equivalent<GranuleKey> for GranuleRef<'_> {
-    fn equivalent(&self, place: &GranuleKey) -> bool {
-        matches!(&place.0, Granule::Key(table, key) if *table == self.0 && **key == *self.1)
+impl Equivalent<OwnedLockKey> for BorrowedLockKey<'_> {
+    fn equivalent(&self, place: &OwnedLockKey) -> bool {
+        matches!(&place.0, LockKey::Key(table, key) if *table == self.0 && **key == *self.1)
     }
 }
 
 impl LockTable {
-    /// Whether no key is locked or waited for.
+    /// Returns whether no key has a holder or a waiter.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.locks.is_empty()
     }
 
-    /// Whether a single operation on this key has to wait.
+    /// Returns whether a single operation on this key must wait.
     pub fn blocks(&self, table: TableIndex, key: &[u8], access: Access) -> bool {
         self.whole_waiting > 0
             || self.whole_held > 0
-            || self.locks.get(&GranuleRef(table, key)).is_some_and(|lock| lock.blocks(None, access))
+            || self
+                .locks
+                .get(&BorrowedLockKey(table, key))
+                .is_some_and(|lock| lock.blocks(None, access))
     }
 
-    /// Whether the claim of `owner` has to wait.
-    pub fn conflicts(&self, owner: Option<TxnId>, claim: &Claim) -> bool {
-        if claim.granule == Granule::Whole {
+    /// Returns whether a lock request from `owner` must wait.
+    pub fn conflicts(&self, owner: Option<TxnId>, claim: &LockRequest) -> bool {
+        if claim.key == LockKey::Whole {
             return self.locks.values().any(|lock| lock.blocks(owner, claim.access));
         }
-        let key = self.lock(&claim.granule);
+        let key = self.lock(&claim.key);
         let whole = self.whole_waiting > 0 || self.whole_held > 0;
         whole || key.is_some_and(|lock| lock.blocks(owner, claim.access))
     }
 
-    /// Sets a lock that was found free or was granted.
-    pub fn hold(&mut self, claim: &Claim, txn: TxnId, age: quorate_base::ids::Age) {
-        if claim.granule == Granule::Whole {
+    /// Takes a lock that was free or has been granted.
+    pub fn hold(&mut self, claim: &LockRequest, txn: TxnId, age: quorate_base::ids::Age) {
+        if claim.key == LockKey::Whole {
             self.whole_held += 1;
         }
-        let lock = self.locks.entry(GranuleKey(claim.granule.clone())).or_insert_with(|| {
-            self.untold += 1;
+        let lock = self.locks.entry(OwnedLockKey(claim.key.clone())).or_insert_with(|| {
+            self.untracked += 1;
             KeyLock::default()
         });
         lock.holders.push(Holder { txn, age, access: claim.access });
     }
 
-    /// Whether the transaction holds the granule.
-    pub fn holds(&self, granule: &Granule, txn: TxnId) -> bool {
+    /// Returns whether the transaction holds a lock on the key.
+    pub fn holds(&self, granule: &LockKey, txn: TxnId) -> bool {
         self.lock(granule).is_some_and(|lock| lock.holders.iter().any(|held| held.txn == txn))
     }
 
-    /// Whether a claim would have to wait for this transaction.
-    pub fn is_in_the_way(&self, txn: TxnId, claim: &Claim) -> bool {
+    /// Returns whether a lock held by this transaction conflicts with the request.
+    pub fn is_blocked_by(&self, txn: TxnId, claim: &LockRequest) -> bool {
         let conflicts =
             |held: &Holder| held.txn == txn && held.access.max(claim.access) == Access::Write;
         let is_held = |lock: &KeyLock| lock.holders.iter().any(conflicts);
-        match &claim.granule {
-            Granule::Whole => self.locks.values().any(is_held),
-            key => [key, &Granule::Whole].into_iter().filter_map(|one| self.lock(one)).any(is_held),
+        match &claim.key {
+            LockKey::Whole => self.locks.values().any(is_held),
+            key => [key, &LockKey::Whole].into_iter().filter_map(|one| self.lock(one)).any(is_held),
         }
     }
 
-    /// Takes a transaction's lock away.
-    pub fn release(&mut self, granule: &Granule, txn: TxnId) -> Released {
-        let Some(lock) = self.lock_mut(granule) else { return Released::Quietly };
+    /// Releases a transaction's lock.
+    pub fn release(&mut self, granule: &LockKey, txn: TxnId) -> Released {
+        let Some(lock) = self.lock_mut(granule) else { return Released::Untracked };
         let before = lock.holders.len();
         lock.holders.retain(|holder| holder.txn != txn);
         let released = lock.holders.len() < before;
-        let told = lock.told;
-        let calm = lock.holders.is_empty() && lock.waiting == 0;
-        if *granule == Granule::Whole && released {
+        let told = lock.is_tracked;
+        let uncontended = lock.holders.is_empty() && lock.waiting == 0;
+        if *granule == LockKey::Whole && released {
             self.whole_held -= 1;
         }
-        if calm {
-            self.unmark(granule);
+        if uncontended {
+            self.remove_lock(granule);
         }
-        match (told, calm) {
-            (false, _) => Released::Quietly,
+        match (told, uncontended) {
+            (false, _) => Released::Untracked,
             (true, false) => Released::Contended,
             (true, true) => Released::LastOfContended,
         }
     }
 
-    /// Notes that a request waits for these claims. Returns the holders that the lock manager has
-    /// to be told of with it.
-    pub fn wait(&mut self, claims: &[Claim]) -> Vec<(Granule, Holder)> {
-        let mut news = Vec::new();
+    /// Records that a request waits for these locks. Returns the holders that must be reported to
+    /// the lock manager with the request.
+    pub fn add_waiter(&mut self, claims: &[LockRequest]) -> Vec<(LockKey, Holder)> {
+        let mut report = Vec::new();
         for claim in claims {
-            let lock = self.locks.entry(GranuleKey(claim.granule.clone())).or_insert_with(|| {
-                self.untold += 1;
+            let lock = self.locks.entry(OwnedLockKey(claim.key.clone())).or_insert_with(|| {
+                self.untracked += 1;
                 KeyLock::default()
             });
             lock.waiting += 1;
-            self.untold -= lock.tell(&claim.granule, &mut news);
-            if claim.granule == Granule::Whole {
+            self.untracked -= lock.start_tracking(&claim.key, &mut report);
+            if claim.key == LockKey::Whole {
                 self.whole_waiting += 1;
             }
         }
-        if self.untold > 0 && (self.whole_waiting > 0 || self.whole_held > 0) {
-            // A whole partition waits for the holders of all keys, so all are told of.
-            let mut untold: Vec<&GranuleKey> =
-                self.locks.iter().filter(|(_, lock)| !lock.told).map(|(place, _)| place).collect();
+        if self.untracked > 0 && (self.whole_waiting > 0 || self.whole_held > 0) {
+            // A request for the whole partition waits for the holders of all keys, so report them
+            // all.
+            let mut untold: Vec<&OwnedLockKey> = self
+                .locks
+                .iter()
+                .filter(|(_, lock)| !lock.is_tracked)
+                .map(|(place, _)| place)
+                .collect();
             untold.sort_unstable_by(|one, other| one.0.cmp(&other.0));
-            let untold: Vec<Granule> = untold.into_iter().map(|place| place.0.clone()).collect();
+            let untold: Vec<LockKey> = untold.into_iter().map(|place| place.0.clone()).collect();
             for granule in untold {
-                if let Some(lock) = self.locks.get_mut(&GranuleKey(granule.clone())) {
-                    self.untold -= lock.tell(&granule, &mut news);
+                if let Some(lock) = self.locks.get_mut(&OwnedLockKey(granule.clone())) {
+                    self.untracked -= lock.start_tracking(&granule, &mut report);
                 }
             }
         }
-        news
+        report
     }
 
-    /// Notes that a request no longer waits. Returns the granules that the lock manager is to
-    /// forget, in order.
-    pub fn waited(&mut self, claims: &[Claim]) -> Vec<Granule> {
+    /// Records that a request has stopped waiting. Returns the keys that the lock manager should
+    /// forget, sorted.
+    pub fn remove_waiter(&mut self, claims: &[LockRequest]) -> Vec<LockKey> {
         for claim in claims {
-            if let Some(lock) = self.lock_mut(&claim.granule) {
+            if let Some(lock) = self.lock_mut(&claim.key) {
                 lock.waiting -= 1;
             }
-            if claim.granule == Granule::Whole {
+            if claim.key == LockKey::Whole {
                 self.whole_waiting -= 1;
             }
         }
-        self.settle(claims.iter().map(|claim| &claim.granule))
+        self.untrack_uncontended(claims.iter().map(|claim| &claim.key))
     }
 
-    /// Granules that are no longer contended, among those given (or all, once no request wants the
-    /// whole partition any more).
-    fn settle<'a>(&mut self, granules: impl Iterator<Item = &'a Granule>) -> Vec<Granule> {
+    /// Stops tracking the given keys that have no waiters, and returns them. If the last waiter for
+    /// the whole partition has just left, all keys are considered.
+    fn untrack_uncontended<'a>(
+        &mut self,
+        granules: impl Iterator<Item = &'a LockKey>,
+    ) -> Vec<LockKey> {
         if self.whole_waiting > 0 {
             return Vec::new();
         }
         let mut whole = false;
-        let mut calm: Vec<Granule> = Vec::new();
+        let mut uncontended: Vec<LockKey> = Vec::new();
         for granule in granules {
-            whole |= *granule == Granule::Whole;
-            if self.lock(granule).is_some_and(|lock| lock.told && lock.waiting == 0) {
-                calm.push(granule.clone());
+            whole |= *granule == LockKey::Whole;
+            if self.lock(granule).is_some_and(|lock| lock.is_tracked && lock.waiting == 0) {
+                uncontended.push(granule.clone());
             }
         }
         if whole {
-            let told = self.locks.iter().filter(|(_, lock)| lock.told && lock.waiting == 0);
-            calm = told.map(|(place, _)| place.0.clone()).collect();
+            let told = self.locks.iter().filter(|(_, lock)| lock.is_tracked && lock.waiting == 0);
+            uncontended = told.map(|(place, _)| place.0.clone()).collect();
         }
-        // A request that waits for a key waits for the holder of the whole partition too.
+        // Keep tracking a held partition lock, because waiters for single keys also wait for its
+        // holder.
         let held = self.whole_held > 0;
-        calm.retain(|granule| !(held && *granule == Granule::Whole));
-        calm.sort_unstable();
-        for granule in &calm {
+        uncontended.retain(|granule| !(held && *granule == LockKey::Whole));
+        uncontended.sort_unstable();
+        for granule in &uncontended {
             if let Some(lock) = self.lock_mut(granule) {
-                let told = std::mem::replace(&mut lock.told, false);
+                let told = std::mem::replace(&mut lock.is_tracked, false);
                 let unheld = lock.holders.is_empty();
-                self.untold += usize::from(told);
+                self.untracked += usize::from(told);
                 if unheld {
-                    self.unmark(granule);
+                    self.remove_lock(granule);
                 }
             }
         }
-        calm
+        uncontended
     }
 
-    fn lock(&self, granule: &Granule) -> Option<&KeyLock> {
+    fn lock(&self, granule: &LockKey) -> Option<&KeyLock> {
         match granule {
-            Granule::Whole => self.locks.get(&GranuleKey(Granule::Whole)),
-            Granule::Key(table, key) => self.locks.get(&GranuleRef(*table, key)),
+            LockKey::Whole => self.locks.get(&OwnedLockKey(LockKey::Whole)),
+            LockKey::Key(table, key) => self.locks.get(&BorrowedLockKey(*table, key)),
         }
     }
 
-    fn lock_mut(&mut self, granule: &Granule) -> Option<&mut KeyLock> {
+    fn lock_mut(&mut self, granule: &LockKey) -> Option<&mut KeyLock> {
         match granule {
-            Granule::Whole => self.locks.get_mut(&GranuleKey(Granule::Whole)),
-            Granule::Key(table, key) => self.locks.get_mut(&GranuleRef(*table, key)),
+            LockKey::Whole => self.locks.get_mut(&OwnedLockKey(LockKey::Whole)),
+            LockKey::Key(table, key) => self.locks.get_mut(&BorrowedLockKey(*table, key)),
         }
     }
 
-    fn unmark(&mut self, granule: &Granule) {
+    fn remove_lock(&mut self, granule: &LockKey) {
         let gone = match granule {
-            Granule::Whole => self.locks.remove(&GranuleKey(Granule::Whole)),
-            Granule::Key(table, key) => self.locks.remove(&GranuleRef(*table, key)),
+            LockKey::Whole => self.locks.remove(&OwnedLockKey(LockKey::Whole)),
+            LockKey::Key(table, key) => self.locks.remove(&BorrowedLockKey(*table, key)),
         };
-        self.untold -= usize::from(gone.is_some_and(|lock| !lock.told));
+        self.untracked -= usize::from(gone.is_some_and(|lock| !lock.is_tracked));
     }
 }
 
@@ -255,13 +267,14 @@ impl KeyLock {
             })
     }
 
-    /// Adds the holders to what the lock manager is told; returns how many locks it did not know.
-    fn tell(&mut self, granule: &Granule, news: &mut Vec<(Granule, Holder)>) -> usize {
-        if self.told {
+    /// Appends the holders to the report for the lock manager, unless they were reported before.
+    /// Returns 1 if the lock was untracked, otherwise 0.
+    fn start_tracking(&mut self, granule: &LockKey, report: &mut Vec<(LockKey, Holder)>) -> usize {
+        if self.is_tracked {
             return 0;
         }
-        self.told = true;
-        news.extend(self.holders.iter().map(|holder| (granule.clone(), *holder)));
+        self.is_tracked = true;
+        report.extend(self.holders.iter().map(|holder| (granule.clone(), *holder)));
         1
     }
 }

@@ -1,15 +1,15 @@
-//! Maps for what each replica keeps of each transaction for some milliseconds. A B-tree moves and
-//! allocates too much for that.
+//! Maps for per-transaction state that a replica holds for a few milliseconds. A B-tree moves and
+//! allocates too much for this purpose.
 
 use hashbrown::HashMap;
 use quorate_base::ids::TxnId;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Room for more elements than this is given back once it is mostly unused.
-const CAPACITY_KEPT: usize = 1 << 10;
+/// The capacity, in elements, above which a mostly empty map shrinks.
+const SHRINK_ABOVE_CAPACITY: usize = 1 << 10;
 
-/// A hash map by attempt. It is listed in the order of the attempts, so no hash shows in a message.
+/// A hash map keyed by attempt. Iteration is sorted, so hash order cannot affect any message.
 pub struct TxnMap<V>(HashMap<TxnId, V, foldhash::fast::FixedState>);
 
 impl<V> Default for TxnMap<V> {
@@ -25,75 +25,77 @@ impl<V: std::fmt::Debug> std::fmt::Debug for TxnMap<V> {
 }
 
 impl<V> TxnMap<V> {
-    /// How many attempts it holds.
+    /// Returns the number of attempts in the map.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether it holds none.
+    /// Returns whether the map is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether it holds this one.
+    /// Returns whether the map contains the attempt.
     pub fn contains_key(&self, txn: &TxnId) -> bool {
         self.0.contains_key(txn)
     }
 
-    /// An attempt's value.
+    /// Returns an attempt's value.
     pub fn get(&self, txn: &TxnId) -> Option<&V> {
         self.0.get(txn)
     }
 
-    /// The same, to be changed.
+    /// Returns an attempt's value mutably.
     pub fn get_mut(&mut self, txn: &TxnId) -> Option<&mut V> {
         self.0.get_mut(txn)
     }
 
-    /// The same, made if there is none.
+    /// Returns an attempt's value, inserting the result of `make` if there is none.
     pub fn get_or_insert_with(&mut self, txn: TxnId, make: impl FnOnce() -> V) -> &mut V {
         self.0.entry(txn).or_insert_with(make)
     }
 
-    /// Sets an attempt's value, and returns the one before.
+    /// Sets an attempt's value and returns the previous one.
     pub fn insert(&mut self, txn: TxnId, value: V) -> Option<V> {
         self.0.insert(txn, value)
     }
 
-    /// Takes an attempt out.
+    /// Removes an attempt and returns its value.
     pub fn remove(&mut self, txn: &TxnId) -> Option<V> {
         let value = self.0.remove(txn)?;
         self.shrink();
         Some(value)
     }
 
-    /// Keeps those that `keeps` says, which is asked in any order.
+    /// Retains the entries for which `keeps` returns true. The entries are visited in arbitrary
+    /// order.
     pub fn retain(&mut self, keeps: impl FnMut(&TxnId, &mut V) -> bool) {
         self.0.retain(keeps);
         self.shrink();
     }
 
-    /// All of them, sorted for the occasion.
+    /// Returns all entries in attempt order. Each call sorts them.
     pub fn iter(&self) -> impl Iterator<Item = (&TxnId, &V)> {
         let mut all: Vec<_> = self.0.iter().collect();
         all.sort_unstable_by_key(|(txn, _)| **txn);
         all.into_iter()
     }
 
-    /// All of them, for a result that does not depend on their order.
+    /// Returns all entries in arbitrary order. The caller's result must not depend on the order.
     pub fn unordered(&self) -> impl Iterator<Item = (&TxnId, &V)> {
         self.0.iter()
     }
 
     fn shrink(&mut self) {
-        if self.0.capacity() > CAPACITY_KEPT.max(8 * self.0.len()) {
+        if self.0.capacity() > SHRINK_ABOVE_CAPACITY.max(8 * self.0.len()) {
             self.0.shrink_to(2 * self.0.len());
         }
     }
 }
 
-/// A sorted map for keys that come nearly in order and go from the front, as the sequences of one
-/// Coordinator do. Other changes take time by their distance from the nearer end.
+/// A sorted map for keys that are inserted almost in order and removed from the front, like one
+/// Coordinator's sequence numbers. Other changes take time proportional to their distance from the
+/// nearer end.
 #[derive(Debug)]
 pub struct SortedQueue<K, V>(VecDeque<(K, V)>);
 
@@ -104,17 +106,17 @@ impl<K, V> Default for SortedQueue<K, V> {
 }
 
 impl<K: Ord + Copy, V: Copy> SortedQueue<K, V> {
-    /// How many keys it holds.
+    /// Returns the number of keys.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether it holds none.
+    /// Returns whether the map is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// A key's value.
+    /// Returns a key's value.
     pub fn get(&self, key: K) -> Option<V> {
         self.find(key).ok().map(|at| self.0[at].1)
     }
@@ -127,22 +129,22 @@ impl<K: Ord + Copy, V: Copy> SortedQueue<K, V> {
         }
     }
 
-    /// Takes a key out.
+    /// Removes a key.
     pub fn remove(&mut self, key: K) {
         if let Ok(at) = self.find(key) {
             self.0.remove(at);
         }
     }
 
-    /// Takes all keys out that are less than `floor`.
+    /// Removes all keys less than `floor`.
     pub fn remove_below(&mut self, floor: K) {
         while self.0.pop_front_if(|(key, _)| *key < floor).is_some() {}
-        if self.0.capacity() > CAPACITY_KEPT.max(8 * self.0.len()) {
+        if self.0.capacity() > SHRINK_ABOVE_CAPACITY.max(8 * self.0.len()) {
             self.0.shrink_to(2 * self.0.len());
         }
     }
 
-    /// All of them, in order.
+    /// Returns all entries in key order.
     pub fn iter(&self) -> impl Iterator<Item = (K, V)> {
         self.0.iter().copied()
     }
@@ -174,7 +176,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_sorted_queue_is_read_and_written_as_a_tree_is(
+        fn sorted_queue_matches_btree_map(
             steps in prop::collection::vec((0..8_u8, 0..40_u8), 0..200)
         ) {
             let (mut queue, mut tree) = (SortedQueue::default(), BTreeMap::new());

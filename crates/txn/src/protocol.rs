@@ -1,13 +1,13 @@
-//! The messages of the commit protocol: between Coordinators, partitions and lock managers.
+//! The messages of the commit protocol, exchanged by Coordinators, partitions and lock managers.
 //!
-//! They are the same types in a mailbox, on the wire and in the simulator. Every one of them may
-//! come late or never, and what a third node relays may come twice: each names its transaction by
-//! [`TxnId`], and the first record about it in a log stands. The rules they follow are told in
-//! [`quorate_base::rules`].
+//! Actors, the network and the simulator all use the same types. Any message may be delayed or
+//! lost, and a message relayed by a third node may arrive twice. Each message therefore identifies
+//! its attempt by [`TxnId`], and the first log record about an attempt takes precedence over later
+//! ones. [`quorate_base::rules`] lists the protocol's rules.
 
 use quorate_base::ids::{Age, Incarnation, Millis, PartitionId, TableIndex, Term, TxnId};
-use quorate_base::rules::{Rule, kept};
-use quorate_batch::machine::Machine;
+use quorate_base::rules::{Rule, enabled};
+use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
 use quorate_store::key_state::KeyState;
@@ -15,43 +15,46 @@ use quorate_store::tables::{Access, Expiries};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-/// Bytes of replies that a vote may have to go by way of third nodes: each of them gets a copy.
+/// The maximum size of the replies in a vote that may be relayed, in bytes. Every relaying node
+/// receives a copy.
 const RELAYED_BYTES_MAX: usize = 1 << 20;
 
-/// Some participants of a transaction. Most have few.
+/// A list of participants of a transaction. Up to eight are stored inline.
 pub type Participants = SmallVec<[PartitionId; 8]>;
 
-/// A key that a transaction claims.
+/// A lock that a transaction needs: a key and an access mode.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Claim {
-    /// What is claimed.
-    pub granule: Granule,
-    /// For reading or for writing.
+pub struct LockRequest {
+    /// The key or partition to lock.
+    pub key: LockKey,
+    /// Whether the lock is for reading or for writing.
     pub access: Access,
 }
 
-/// What a lock covers.
+/// The unit of locking: one key, or a whole partition.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Granule {
+pub enum LockKey {
     /// Every key of every table of the partition.
     Whole,
     /// One key of one table.
     Key(TableIndex, #[serde(with = "serde_bytes")] Vec<u8>),
 }
 
-/// What one partition does for a transaction.
+/// The part of a transaction that runs on one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Share {
-    /// Operations whose keys all lie in the partition. Of a [`Mode::Gather`] only those on the
-    /// whole of it: the script has them too, for the keys that it names.
+pub struct TxnPart {
+    /// Operations whose keys are all in this partition. In [`Mode::ReadModifyWrite`], only operations on the
+    /// whole partition are listed. The Coordinator also evaluates these, to see their effect on the
+    /// named keys.
     pub batch: Batch,
-    /// Keys claimed beyond those of the operations (all keys of a [`Mode::Gather`]).
-    pub claims: Vec<Claim>,
-    /// Keys that must not have changed since their watcher was told these versions.
+    /// Locks to take in addition to the keys of the operations. In [`Mode::ReadModifyWrite`], all keys are
+    /// listed here.
+    pub locks: Vec<LockRequest>,
+    /// Keys under `WATCH`. The transaction runs only if they still have these versions.
     pub watched: Vec<Watched>,
 }
 
-/// A watched key and the version its watcher knows.
+/// A watched key and its version at the time of `WATCH`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watched {
     /// The table.
@@ -63,149 +66,164 @@ pub struct Watched {
     pub version: u64,
 }
 
-/// How a transaction over several partitions is served.
+/// The way in which a transaction is executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mode {
-    /// Reads only: locks, reads, confirms; logs nothing.
+    /// Read-only: locks the keys, reads them, and confirms that the locks were held. Logs nothing.
     Read,
-    /// Every operation is evaluated where its keys lie, as it is prepared.
+    /// Each partition evaluates its own operations when it prepares.
     Write,
-    /// A result depends on keys of another partition: locks and reads everywhere, evaluates the
-    /// script on a scratch table at the Coordinator, prepares the outcome.
-    Gather,
-    /// It depends on little of what they hold: locks, asks questions, concludes at the Coordinator
-    /// what each partition does, prepares that. The values stay where they are.
-    Ask,
-    /// The client is shown what the locked keys hold, may lock more, and says what is written.
+    /// Read-modify-write, for results that depend on keys of another partition. The Coordinator
+    /// locks and fetches all keys, evaluates the operations on scratch tables, and prepares the
+    /// changed keys.
+    ReadModifyWrite,
+    /// Conditional write, for results that depend on a small part of each value. The Coordinator
+    /// locks the keys, runs small queries on them, derives each partition's writes from the
+    /// answers, and prepares these writes. Whole values are not transferred.
+    Conditional,
+    /// The client reads the locked keys, may lock more, and then supplies the writes. Lua scripts
+    /// use this mode.
     Interactive {
-        /// Whether a leader may have the replica on the Coordinator's node show the keys.
-        may_refer: bool,
+        /// Whether the leader may delegate the read to the replica on the Coordinator's node.
+        allows_follower_reads: bool,
     },
 }
 
-/// A transaction as a Session asks for it.
+/// A transaction as a Session submits it to the Coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Work {
-    /// How it is served.
+pub struct TxnRequest {
+    /// The execution mode.
     pub mode: Mode,
-    /// Each participant's share, ordered by partition, each partition once.
-    pub shares: Vec<(PartitionId, Share)>,
-    /// What the Coordinator evaluates in [`Mode::Gather`], or concludes in [`Mode::Ask`]; empty
-    /// otherwise.
-    pub script: Batch,
-    /// In [`Mode::Write`], whether its operations are the parts of one: if any of them fails, none takes
-    /// effect.
-    pub is_one: bool,
+    /// The part of each participant, sorted by partition, without duplicates.
+    pub parts: Vec<(PartitionId, TxnPart)>,
+    /// The operations that the Coordinator itself evaluates in [`Mode::ReadModifyWrite`] and [`Mode::Conditional`].
+    /// Empty in other modes.
+    pub coordinator_ops: Batch,
+    /// In [`Mode::Write`], whether the operations are pieces of one command: if any of them fails,
+    /// none takes effect.
+    pub is_all_or_nothing: bool,
 }
 
-/// How a transaction ended, as its Session hears it.
+/// The result of a transaction, as returned to its Session.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ended {
-    /// Committed (or read); the replies of each share, in the order of [`Work::shares`]. A
-    /// gathered transaction has the one entry of its script.
+pub enum TxnResult {
+    /// The transaction committed, or its reads completed. Holds the replies of each part, in the
+    /// order of [`TxnRequest::parts`]. If the Coordinator evaluated the operations, there is a single
+    /// entry.
     Done(Vec<Replies>),
-    /// It was not executed because a watched key has changed.
+    /// The transaction was not executed because a watched key changed.
     Changed,
-    /// It was surely not executed.
+    /// The transaction was definitely not executed.
     Refused(Refusal),
-    /// A participant was lost with its vote, its replies or the decision in flight.
+    /// The outcome is unknown: a participant was lost while its vote, its replies or the decision
+    /// was in flight.
     Unknown(Refusal),
 }
 
-/// What a partition is asked by Coordinators and by other partitions.
+/// A message to a partition, from a Coordinator or another partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToPartition {
-    /// Lock the share's keys, evaluate its reads, answer [`ToCoordinator::Granted`].
+    /// Locks the keys of a part and evaluates its reads. The response is
+    /// [`ToCoordinator::Granted`].
     Lock(Box<Lock>),
-    /// The same for a transaction that holds locks here, which this term has granted.
+    /// Like [`ToPartition::Lock`], for a transaction that already holds locks granted in the given
+    /// term.
     Extend(Box<Lock>, Term),
-    /// From the leader to the replica on the Coordinator's node: answer a lock in its name.
-    Refer(Box<Referral>),
-    /// From a Coordinator whose script has run for long: refuse what would wait for its keys.
+    /// From the leader to the replica on the Coordinator's node: serve the read for a lock that the
+    /// leader has granted.
+    FollowerRead(Box<FollowerRead>),
+    /// From the Coordinator of a long-running script: reject requests for its keys instead of
+    /// queueing them.
     Busy {
         /// The transaction of the script.
         txn: TxnId,
     },
-    /// Lock what is not locked yet, log the intent, answer [`ToCoordinator::Voted`]. It is sent once
-    /// an attempt, to one node: if that node turns it down, it is in no log and never will be.
+    /// Takes any missing locks and logs the intent. The response is [`ToCoordinator::Voted`].
+    ///
+    /// A prepare is sent once per attempt, to one node. If that node rejects it, the prepare is in
+    /// no log and never will be.
     Prepare(#[serde(with = "crate::wire")] Box<Prepare>),
-    /// The transaction's outcome (to the primary: the decision itself).
+    /// Announces the outcome, or requests that the primary decide it.
     Decide(Decide),
-    /// Are these unlogged locks still held? They are given up either way; answered with
-    /// [`ToCoordinator::Confirmed`].
+    /// Checks that a transaction's unlogged locks are still held, and releases them in either case.
+    /// The response is [`ToCoordinator::Confirmed`].
     Confirm {
-        /// The transaction that holds them.
+        /// The transaction that holds the locks.
         txn: TxnId,
-        /// The term that granted them.
+        /// The term in which the locks were granted.
         term: Term,
     },
-    /// To a voter whose vote is missing: vote now. One that has not logged the prepare never will.
+    /// Requests a missing vote. A voter that has not logged the prepare by now never will.
     Poll {
         /// The transaction.
         txn: TxnId,
-        /// The primary, which is answered with [`ToPartition::Polled`]; or none for the Coordinator,
-        /// which is answered with a vote or with [`ToCoordinator::Decided`].
-        asker: Option<PartitionId>,
+        /// The primary, which receives [`ToPartition::Polled`] in response. `None` means the
+        /// Coordinator, which receives a vote or [`ToCoordinator::Decided`].
+        requester: Option<PartitionId>,
     },
-    /// A voter's answer to its primary's [`ToPartition::Poll`].
+    /// A voter's response to the primary's [`ToPartition::Poll`].
     Polled {
         /// The transaction.
         txn: TxnId,
         /// The voter.
         from: PartitionId,
-        /// What its log says.
-        knowledge: Knowledge,
+        /// The transaction's status in the voter's log.
+        status: TxnStatus,
     },
-    /// To the primary, from a participant with an old intent: what became of it? A primary that has
-    /// voted polls the other voters; any other logs an abort unless it knows the outcome. Answered
-    /// with [`ToPartition::Decide`] or [`ToPartition::Lost`].
+    /// Requests the outcome from the primary. Sent by a participant that has an old intent.
+    ///
+    /// A primary that has voted polls the other voters. Any other primary logs an abort, unless it
+    /// knows the outcome. The response is [`ToPartition::Decide`] or [`ToPartition::Lost`].
     Resolve {
         /// The transaction.
         txn: TxnId,
-        /// The participant that asks.
-        asker: PartitionId,
-        /// The life of the primary's node in which the transaction prepared.
-        primary_life: Incarnation,
+        /// The requesting participant.
+        requester: PartitionId,
+        /// The incarnation of the primary's node when the transaction prepared.
+        primary_incarnation: Incarnation,
     },
-    /// From the primary: it has lost its memory since, so it cannot tell.
+    /// From the primary: it has lost its in-memory state since the prepare, so it cannot know the
+    /// outcome.
     Lost {
         /// The transaction.
         txn: TxnId,
     },
-    /// From a participant whose primary is gone, to the other participants.
-    Inquire {
+    /// A status query to the other participants, from a participant whose primary is lost.
+    QueryStatus {
         /// The transaction.
         txn: TxnId,
-        /// The participant that asks.
-        asker: PartitionId,
+        /// The requesting participant.
+        requester: PartitionId,
     },
-    /// A participant's answer to [`ToPartition::Inquire`].
-    Knows {
+    /// A participant's response to [`ToPartition::QueryStatus`].
+    Status {
         /// The transaction.
         txn: TxnId,
-        /// The partition that answers.
+        /// The responding partition.
         from: PartitionId,
-        /// What it knows.
-        knowledge: Knowledge,
+        /// The transaction's status at the responding partition.
+        status: TxnStatus,
     },
-    /// The Coordinator's answer to [`ToCoordinator::Inquire`].
-    CoordinatorKnows {
+    /// The Coordinator's response to [`ToCoordinator::QueryStatus`].
+    CoordinatorStatus {
         /// The transaction.
         txn: TxnId,
-        /// What it knows.
-        knowledge: Knowledge,
+        /// The transaction's status at the Coordinator.
+        status: TxnStatus,
     },
-    /// From a participant to the primary, and from the primary to the other voters: these commits
-    /// are in the log here, so the sender will not ask about them.
+    /// Reports commits that are in the sender's log, so the sender will never query their outcome.
+    /// Sent from a participant to the primary, and from the primary to the other voters.
     Applied {
-        /// Each stands for all lesser attempts of its node.
+        /// Low watermarks. Each covers all earlier attempts of the same Coordinator node.
         floors: Vec<TxnId>,
-        /// Those that no floor has reached: the latest, and any behind a transaction that takes long.
+        /// Commits above the watermarks: the most recent ones, and any that follow a long-running
+        /// transaction.
         txns: Vec<TxnId>,
-        /// The participant that has applied them.
+        /// The participant that applied the commits.
         from: PartitionId,
     },
-    /// Between the leaders of attempts with direct votes: these prepares are in the sender's log.
+    /// Direct votes, exchanged between leaders: the prepares of these attempts are in the sender's
+    /// log.
     Votes {
         /// The attempts.
         txns: Vec<TxnId>,
@@ -215,10 +233,10 @@ pub enum ToPartition {
 }
 
 impl ToPartition {
-    /// The share that it locks, and for which transaction.
-    pub fn share(&self) -> Option<(TxnId, &Share)> {
+    /// Returns the transaction and the part that this message locks, if any.
+    pub fn part(&self) -> Option<(TxnId, &TxnPart)> {
         match self {
-            ToPartition::Lock(lock) | ToPartition::Extend(lock, _) => Some((lock.txn, &lock.share)),
+            ToPartition::Lock(lock) | ToPartition::Extend(lock, _) => Some((lock.txn, &lock.part)),
             ToPartition::Prepare(prepare) => match &prepare.work {
                 Prepared::Share(share) => Some((prepare.txn, share)),
                 Prepared::Images(_) | Prepared::Whole(..) => None,
@@ -227,33 +245,35 @@ impl ToPartition {
         }
     }
 
-    /// Whether the machine has all operations in it: what is logged must be known to every replica.
-    pub fn is_known<M: Machine>(&self) -> bool {
+    /// Returns whether the state machine implements all operations in the message. Every replica
+    /// must be able to apply a logged operation.
+    pub fn is_known<M: StateMachine>(&self) -> bool {
         match self {
             ToPartition::Lock(lock) | ToPartition::Extend(lock, _) => {
-                M::knows_all(lock.share.batch.heads())
+                M::knows_all(lock.part.batch.heads())
             }
             ToPartition::Prepare(prepare) => prepare.work.is_known::<M>(),
             _ => true,
         }
     }
 
-    /// Whether it may also go by way of a third node while the link to its receiver is down: it then
-    /// arrives after that link is known to be lost, and perhaps twice.
+    /// Returns whether a third node may relay this message while the direct link is down. A relayed
+    /// message arrives after the link is known to be lost, and may arrive twice.
     ///
-    /// That is so of outcomes and of questions about them, where the decision is in a log: there is
-    /// one answer, whenever it comes. A participant that asks about a decision in a primary's lost
-    /// memory counts on hearing nothing more once a link is lost
+    /// Outcomes and outcome queries may be relayed if the decision is logged, because the answer is
+    /// then the same at any time. If the decision existed only in a primary's memory, participants
+    /// rely on receiving nothing more once a link is lost
     /// ([`quorate_base::rules::Rule::UndecidedIsLast`]).
     pub fn may_be_relayed(
         &self,
         to: PartitionId,
         is_replicated: impl Fn(PartitionId) -> bool,
     ) -> bool {
-        kept(Rule::OutcomesAreRelayed)
+        enabled(Rule::OutcomesAreRelayed)
             && match self {
                 ToPartition::Decide(decide) => is_replicated(decide.primary),
-                // These go to the primary, or to a voter, which has as many copies.
+                // These go to the primary, or to a voter, which has as many replicas as the
+                // primary.
                 ToPartition::Poll { .. }
                 | ToPartition::Polled { .. }
                 | ToPartition::Resolve { .. }
@@ -261,23 +281,23 @@ impl ToPartition {
                 | ToPartition::Applied { .. } => is_replicated(to),
                 ToPartition::Lock(_)
                 | ToPartition::Extend(..)
-                | ToPartition::Refer(_)
+                | ToPartition::FollowerRead(_)
                 | ToPartition::Busy { .. }
                 | ToPartition::Prepare(_)
                 | ToPartition::Confirm { .. }
                 | ToPartition::Lost { .. }
-                | ToPartition::Inquire { .. }
-                | ToPartition::Knows { .. }
-                | ToPartition::CoordinatorKnows { .. } => false,
+                | ToPartition::QueryStatus { .. }
+                | ToPartition::Status { .. }
+                | ToPartition::CoordinatorStatus { .. } => false,
             }
     }
 }
 
 impl ToCoordinator {
-    /// The same of what a Coordinator is told: it waits for the vote or the decision, or has given
-    /// the attempt up and ignores it.
+    /// Returns whether a third node may relay this message. Decisions and small votes qualify: the
+    /// Coordinator either still waits for them, or has abandoned the attempt and ignores them.
     pub fn may_be_relayed(&self) -> bool {
-        kept(Rule::OutcomesAreRelayed)
+        enabled(Rule::OutcomesAreRelayed)
             && match self {
                 ToCoordinator::Voted { vote, .. } => {
                     vote.as_ref().is_none_or(|replies| replies.bytes.len() <= RELAYED_BYTES_MAX)
@@ -287,125 +307,134 @@ impl ToCoordinator {
     }
 }
 
-/// What a participant or a Coordinator knows of a transaction's outcome.
+/// The status of a transaction, as known to one participant or Coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Knowledge {
-    /// It committed.
+pub enum TxnStatus {
+    /// The transaction committed.
     Committed,
-    /// It did not and will not commit here: aborted, or never prepared and refused from now on.
+    /// The transaction will never commit here: it aborted, or it never prepared and is rejected
+    /// from now on.
     Aborted,
-    /// Prepared and waiting.
+    /// The transaction is prepared and waits for its outcome.
     Undecided,
 }
 
-impl From<Verdict> for Knowledge {
-    fn from(verdict: Verdict) -> Knowledge {
+impl From<Decision> for TxnStatus {
+    fn from(verdict: Decision) -> TxnStatus {
         match verdict {
-            Verdict::Commit => Knowledge::Committed,
-            Verdict::Abort => Knowledge::Aborted,
+            Decision::Commit => TxnStatus::Committed,
+            Decision::Abort => TxnStatus::Aborted,
         }
     }
 }
 
-/// Lock a share's keys without logging anything.
+/// A request to lock the keys of a part without logging anything.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
     /// The transaction.
     pub txn: TxnId,
-    /// Its age.
+    /// The transaction's age, which is its priority in wound-wait.
     pub age: Age,
-    /// [`Mode::Read`] and [`Mode::Ask`]: evaluate the operations. [`Mode::Gather`]: answer the keys'
-    /// images.
+    /// Selects the response. [`Mode::Read`] and [`Mode::Conditional`] evaluate the operations.
+    /// [`Mode::ReadModifyWrite`] returns snapshots of the keys.
     pub mode: Mode,
-    /// What is locked.
-    pub share: Share,
-    /// The Coordinator's transactions with smaller sequences have ended.
+    /// The part to lock.
+    pub part: TxnPart,
+    /// The Coordinator's low watermark: all its transactions with smaller sequence numbers have
+    /// finished.
     pub done_below: u64,
     /// The transaction's timestamp, if the keys are locked already and must be read again as of it.
     pub pinned: Option<Millis>,
 }
 
-/// A lock that its leader has granted, and whose keys another replica shows.
+/// A follower read: the leader has granted a lock, and another replica reads the keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Referral {
-    /// What was asked.
+pub struct FollowerRead {
+    /// The original lock request.
     pub lock: Lock,
-    /// The replica has to have applied the log up to here.
+    /// The log index that the replica must have applied before it reads.
     pub index: u64,
-    /// And these intents, whose commit the log does not show yet.
+    /// Committed intents whose commit markers are not in the log yet. The replica applies them
+    /// before it reads.
     pub committed: Vec<TxnId>,
-    /// The term the locks end with.
+    /// The leader's term. The locks are lost when this term ends.
     pub term: Term,
     /// The partition's Lamport time.
     pub time: u64,
-    /// The stamp as of which the keys are shown.
+    /// The timestamp at which the keys are read.
     pub stamp: Millis,
 }
 
-/// Log a share's intent.
+/// A request to log one part of a transaction as an intent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepare {
     /// The transaction.
     pub txn: TxnId,
-    /// Its age.
+    /// The transaction's age, which is its priority in wound-wait.
     pub age: Age,
-    /// The participant that answers for the outcome when the Coordinator does not.
+    /// The participant that determines the outcome if the Coordinator fails.
     pub primary: PartitionId,
-    /// The life of the primary's node that the Coordinator knows: a primary without a disk
-    /// cannot tell outcomes of an earlier one.
-    pub primary_life: Incarnation,
-    /// All participants, the primary among them; the voters come first.
+    /// The incarnation of the primary's node, as known to the Coordinator. A primary without a log
+    /// cannot report the outcomes of an earlier incarnation.
+    pub primary_incarnation: Incarnation,
+    /// All participants, including the primary. The voters come first.
     pub participants: Participants,
-    /// How many participants are *voters*: the attempt is committed once each of them has logged its
-    /// prepare. With none it is committed by a decision at the primary.
+    /// The number of *voters*. The attempt is committed once every voter has logged its prepare. If
+    /// there are no voters, the attempt commits by a decision at the primary.
     pub voters: u16,
-    /// The timestamp at which the share runs, if not that of its log entry. The Coordinator sets it
-    /// after a [`Lock`], and the locks must still be held. Otherwise the leader sets it when it
-    /// checks watched keys.
+    /// The timestamp at which the part runs, or `None` to use the timestamp of its log entry. The
+    /// Coordinator sets it after a [`Lock`], and the locks must still be held. Otherwise the leader
+    /// sets it when it checks watched keys.
     pub checked: Option<Millis>,
-    /// A participant's writes survive a loss of power: wherever there is a log, this and the
-    /// outcome are synced before they count, however weak the participant itself is.
+    /// Whether some participant promises that writes survive a power loss. If so, every participant
+    /// with a log must sync the prepare and the outcome before they count, regardless of its own
+    /// durability level.
     pub synced: bool,
     /// The term that granted the locks, if the Coordinator has computed the client's replies under
     /// them. The vote then carries no replies.
     pub term: Option<Term>,
-    /// What is to be done.
+    /// The writes to prepare.
     pub work: Prepared,
-    /// The Coordinator's transactions with smaller sequences have ended.
+    /// The Coordinator's low watermark: all its transactions with smaller sequence numbers have
+    /// finished.
     pub done_below: u64,
-    /// All participants are voters, and their leaders send each other [`ToPartition::Votes`]. Replies
-    /// that depend on the keys then go to the Coordinator as the share is applied.
+    /// Whether all participants are voters and their leaders exchange [`ToPartition::Votes`]
+    /// directly. Replies that depend on the keys are then sent to the Coordinator when the part is
+    /// applied.
     #[serde(default)]
     pub is_direct: bool,
-    /// Its operations are those of several transactions. Only a [`Prepared::Share`] can be.
+    /// Whether this is a group commit, which combines the operations of several transactions. Only
+    /// possible with [`Prepared::Share`].
     #[serde(skip)]
-    pub is_bundle: bool,
+    pub is_group: bool,
 }
 
 impl Prepare {
-    /// Whether one partition is all there is to it: it commits as its entry is applied.
-    pub fn is_sole(&self) -> bool {
+    /// Returns whether the only participant is also a voter. The transaction then commits as soon
+    /// as its entry is applied.
+    pub fn is_single_partition(&self) -> bool {
         self.voters == 1 && self.participants.len() == 1
     }
 }
 
-/// What a [`Prepare`] carries.
+/// The payload of a [`Prepare`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Prepared {
-    /// Operations, evaluated where they are prepared.
-    Share(Share),
-    /// The outcome of a script that the Coordinator evaluated: the keys it changed.
+    /// Operations that the partition evaluates itself.
+    Share(TxnPart),
+    /// The new states of the keys that the Coordinator's evaluation changed.
     Images(Vec<KeyState>),
-    /// The same of a script that also changed whole partitions: first these operations, which do
-    /// what it did to the keys that it does not name, then the keys that it names and changed.
+    /// Like [`Prepared::Images`], for a transaction that also changes whole partitions. The
+    /// operations are applied first, and cover the keys that the transaction does not name. The new
+    /// states of the named keys are applied afterwards.
     Whole(Batch, Vec<KeyState>),
 }
 
 impl Prepared {
-    /// Whether the machine has all operations in it.
-    pub fn is_known<M: Machine>(&self) -> bool {
+    /// Returns whether the state machine implements all operations in the payload.
+    pub fn is_known<M: StateMachine>(&self) -> bool {
         match self {
-            Prepared::Share(Share { batch, .. }) | Prepared::Whole(batch, _) => {
+            Prepared::Share(TxnPart { batch, .. }) | Prepared::Whole(batch, _) => {
                 M::knows_all(batch.heads())
             }
             Prepared::Images(_) => true,
@@ -415,208 +444,212 @@ impl Prepared {
 
 /// A transaction's outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Verdict {
+pub enum Decision {
     /// Apply the intents.
     Commit,
-    /// Drop them.
+    /// Discard the intents.
     Abort,
 }
 
-/// Tells an outcome, or (to the primary, from the Coordinator) makes it.
+/// An announcement of an outcome, or the Coordinator's request that the primary decide one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decide {
     /// The transaction.
     pub txn: TxnId,
-    /// Its outcome.
-    pub verdict: Verdict,
-    /// Where a commit is confirmed: the primary, or a voter that repeats the commit to the primary.
+    /// The outcome.
+    pub decision: Decision,
+    /// The partition to which the receiver acknowledges a commit: the primary, or a voter that is
+    /// resending the commit to the primary.
     pub primary: PartitionId,
-    /// Whether the receiver is to decide (it is the primary) and answer
+    /// Whether the receiver, which is then the primary, must make the decision and respond with
     /// [`ToCoordinator::Decided`].
     pub deciding: bool,
 }
 
-/// What a Coordinator is told.
+/// A message to a Coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToCoordinator {
-    /// The locks are held.
+    /// The requested locks are held.
     Granted {
         /// The transaction.
         txn: TxnId,
-        /// The partition that grants.
+        /// The partition that granted the locks.
         partition: PartitionId,
-        /// The term the locks end with.
+        /// The leader's term. The locks are lost when this term ends.
         term: Term,
         /// The partition's Lamport time.
         time: u64,
-        /// The stamp as of which the images are: what had expired by then they do not hold.
+        /// The timestamp of the read. The snapshots omit values that had expired by then.
         stamp: Millis,
         /// The expiry of the keys, as of `stamp`.
         expiries: Expiries,
-        /// What the operations replied.
+        /// The replies of the operations.
         replies: Replies,
-        /// What the claimed keys hold.
+        /// Snapshots of the locked keys.
         images: Vec<KeyState>,
     },
     /// A participant's vote on a [`Prepare`].
     Voted {
         /// The transaction.
         txn: TxnId,
-        /// The participant that votes.
+        /// The voting participant.
         partition: PartitionId,
         /// The partition's Lamport time.
         time: u64,
-        /// The replies when it is prepared, `None` when it refused.
+        /// The part's replies if it is prepared, or `None` for a vote against.
         vote: Option<Replies>,
     },
-    /// A watched key has changed: the transaction is not to be executed.
+    /// A watched key has changed. The transaction must not be executed.
     Changed {
-        /// Which.
+        /// The transaction.
         txn: TxnId,
     },
-    /// A script that has run for long holds one of its keys: the transaction is not to be executed.
+    /// A long-running script holds one of the keys. The transaction must not be executed.
     Busy {
-        /// Which.
+        /// The transaction.
         txn: TxnId,
     },
-    /// The transaction needs memory where there is none to have: it is not to be executed.
-    Full {
-        /// Which.
+    /// The partition has no memory for the writes. The transaction must not be executed.
+    OutOfMemory {
+        /// The transaction.
         txn: TxnId,
     },
-    /// The transaction goes through, or answers with, more than is allowed: it is not to be executed.
-    TooMuch {
-        /// Which.
+    /// The transaction exceeds the limit on its cost or its reply size, and must not be executed.
+    CostLimit {
+        /// The transaction.
         txn: TxnId,
     },
-    /// The share's replies may be too long, and a voter cannot take its vote back: nothing is logged,
-    /// and the next attempt is to end by a decision.
-    Lengthy {
-        /// Which.
+    /// The part's replies might exceed the size limit, and a voter cannot retract its vote. Nothing
+    /// was logged, and the next attempt must commit by a decision.
+    LargeReplies {
+        /// The transaction.
         txn: TxnId,
     },
-    /// A key of the share expires soon, so all shares must run at one timestamp. Nothing is logged,
+    /// A key of the part expires soon, so all parts must run at one timestamp. Nothing was logged,
     /// and the next attempt takes its locks before it prepares.
     Expiring {
         /// The transaction.
         txn: TxnId,
     },
-    /// A [`ToPartition::Poll`] has arrived and cannot be answered yet. So the prepare is not on its way
-    /// to that node any more.
+    /// The voter received a [`ToPartition::Poll`] but cannot respond yet. This proves that the
+    /// prepare is no longer in flight to that node.
     Pending {
         /// The transaction.
         txn: TxnId,
         /// The voter.
         partition: PartitionId,
     },
-    /// The outcome that stands, whatever was asked: from the primary, or from a voter that was polled.
+    /// The final outcome, which may differ from the requested one. Sent by the primary, or by a
+    /// polled voter.
     Decided {
         /// The transaction.
         txn: TxnId,
-        /// Its outcome.
-        verdict: Verdict,
+        /// The outcome.
+        decision: Decision,
     },
-    /// The partition is not led by the node that was asked: the request was not taken.
-    NotLed {
+    /// The receiving node does not lead the partition, and did not accept the request.
+    NotLeader {
         /// The transaction.
         txn: TxnId,
-        /// Which partition.
+        /// The partition that the request was for.
         partition: PartitionId,
     },
-    /// Whether unlogged locks were still held.
+    /// The response to [`ToPartition::Confirm`].
     Confirmed {
-        /// The transaction that holds them.
+        /// The transaction that held the locks.
         txn: TxnId,
-        /// The partition that answers.
+        /// The responding partition.
         partition: PartitionId,
-        /// Whether they were held throughout.
+        /// Whether the locks were held without interruption.
         held: bool,
     },
-    /// An older transaction waits: abort and retry unless the attempt commits without another wait.
+    /// An older transaction is waiting for this one. Abort and retry, unless the attempt can commit
+    /// without waiting for another lock.
     Wound {
-        /// The transaction in the way.
+        /// The younger transaction that holds the lock.
         txn: TxnId,
     },
-    /// From a participant whose primary is gone: what do you know? Answered with
-    /// [`ToPartition::CoordinatorKnows`].
-    Inquire {
+    /// A status query from a participant whose primary is lost. The response is
+    /// [`ToPartition::CoordinatorStatus`].
+    QueryStatus {
         /// The transaction.
         txn: TxnId,
-        /// The participant that asks.
-        asker: PartitionId,
+        /// The requesting participant.
+        requester: PartitionId,
     },
-    /// It wants the whole partition, where an intent has long been in doubt.
+    /// The transaction needs a whole partition in which an intent has been in doubt for a long
+    /// time. It is rejected instead of queued.
     Stuck {
         /// The transaction.
         txn: TxnId,
     },
 }
 
-/// Identifies a request that waits at a lock manager; unique within a Bucket's life.
+/// The id of a request that waits at a lock manager. Unique for the lifetime of a Bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
 /// A request for contended keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acquire {
-    /// Names the request.
+    /// The id of the request.
     pub ticket: Ticket,
-    /// Where its keys lie.
+    /// The partition that holds the keys.
     pub partition: PartitionId,
-    /// Its age.
+    /// The request's age, which is its priority in wound-wait.
     pub age: Age,
-    /// The transaction that will hold the locks, or `None` for a single operation, which holds
-    /// nothing beyond its own execution.
+    /// The transaction that will hold the locks. `None` for a single operation, which holds no lock
+    /// after it has run.
     pub owner: Option<TxnId>,
-    /// What it claims, each granule once.
-    pub claims: Vec<Claim>,
-    /// The holders of claimed granules that the lock manager was not told of before.
-    pub holders: Vec<(Granule, Holder)>,
+    /// The locks needed, without duplicate keys.
+    pub locks: Vec<LockRequest>,
+    /// Current lock holders that have not been reported to the lock manager yet.
+    pub holders: Vec<(LockKey, Holder)>,
 }
 
-/// A transaction that holds a granule.
+/// A transaction that holds a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Holder {
     /// The transaction.
     pub txn: TxnId,
-    /// Its age.
+    /// The transaction's age.
     pub age: Age,
-    /// How it holds it.
+    /// Whether the lock is held for reading or for writing.
     pub access: Access,
 }
 
-/// What a lock manager is told by the Buckets of its node. The order from one Bucket is kept.
+/// A message from a Bucket to its node's lock manager. Messages from one Bucket arrive in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ToLocks {
-    /// Queue this request.
+    /// Queues a request.
     Acquire(Acquire),
-    /// The request no longer waits (or gives up what it was just granted).
+    /// Withdraws a request. If it has just been granted, its locks are released.
     Cancel {
         /// The request.
         ticket: Ticket,
         /// Its partition.
         partition: PartitionId,
     },
-    /// A holder of contended granules is gone.
+    /// A transaction has released contended locks.
     Released {
-        /// Where.
+        /// The partition.
         partition: PartitionId,
-        /// What, each once.
-        granules: Vec<Granule>,
-        /// The transaction that held it.
+        /// The released keys, without duplicates.
+        granules: Vec<LockKey>,
+        /// The transaction that held the locks.
         txn: TxnId,
     },
-    /// No request waits for these granules any more: forget them.
+    /// No request waits for these keys any more, so the lock manager can forget them.
     Uncontended {
-        /// Where.
+        /// The partition.
         partition: PartitionId,
-        /// What, each once.
-        granules: Vec<Granule>,
+        /// The keys, without duplicates.
+        granules: Vec<LockKey>,
     },
 }
 
 impl ToLocks {
-    /// The partition it is about.
+    /// Returns the partition that the message concerns.
     pub fn partition(&self) -> PartitionId {
         match self {
             ToLocks::Acquire(Acquire { partition, .. })

@@ -1,25 +1,28 @@
-//! A prepare between nodes: of operations it is laid out as the log has it, for it would take longer
-//! to read than to carry out; anything else is MessagePack field by field.
+//! The network encoding of a prepare.
+//!
+//! A prepare of operations uses the log's binary format, because decoding it from MessagePack would
+//! take longer than executing it. Other prepares are encoded as MessagePack, field by field. The
+//! numbers below are field sizes in bytes.
 //!
 //! ```text
-//! | term, 8 | watched keys, 4 | table, 1 | version, 8 | bytes, 4 | key | .. | prepared share |
+//! | term, 8 | watched key count, 4 | table, 1 | version, 8 | length, 4 | key | .. | prepared part |
 //! ```
 
-use super::share::{self, PreparedShare};
-use crate::protocol::{Claim, Prepare, Prepared, Share, Watched};
+use super::prepared_part::{self, PreparedPart};
+use crate::protocol::{LockRequest, Prepare, Prepared, TxnPart, Watched};
 use quorate_base::ids::TableIndex;
 use quorate_base::ids::Term;
 use serde::de::value::SeqAccessDeserializer;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::fmt;
 
-/// In the place of a term: none.
+/// The value that encodes the absence of a term.
 const NO_TERM: u64 = u64::MAX;
 
-/// Writes a prepare.
+/// Encodes a prepare.
 ///
 /// # Errors
-/// Those of the serializer.
+/// Returns any error of the serializer.
 #[expect(clippy::borrowed_box, reason = "what a field's module is given")]
 pub(crate) fn serialize<S: Serializer>(
     prepare: &Box<Prepare>,
@@ -35,23 +38,23 @@ pub(crate) fn serialize<S: Serializer>(
         out.extend_from_slice(&(key.len() as u32).to_le_bytes());
         out.extend_from_slice(key);
     }
-    share::put(&mut out, prepare, &share.batch, &share.claims);
+    prepared_part::put(&mut out, prepare, &share.batch, &share.locks);
     serializer.serialize_bytes(&out)
 }
 
-/// Reads a prepare.
+/// Decodes a prepare.
 ///
 /// # Errors
-/// When it is not what was written.
+/// Returns an error if the input is not a valid prepare.
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Box<Prepare>, D::Error> {
-    deserializer.deserialize_any(Either)
+    deserializer.deserialize_any(PrepareVisitor)
 }
 
-struct Either;
+struct PrepareVisitor;
 
-impl<'de> de::Visitor<'de> for Either {
+impl<'de> de::Visitor<'de> for PrepareVisitor {
     type Value = Box<Prepare>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -71,7 +74,7 @@ fn read(bytes: &[u8]) -> Option<Prepare> {
     let (term, rest) = bytes.split_first_chunk()?;
     let (watched, mut rest) = rest.split_first_chunk()?;
     let term = u64::from_le_bytes(*term);
-    let mut share = Share::default();
+    let mut share = TxnPart::default();
     for _ in 0..u32::from_le_bytes(*watched) {
         let (&[table], behind) = rest.split_first_chunk()?;
         let (version, behind) = behind.split_first_chunk()?;
@@ -84,15 +87,15 @@ fn read(bytes: &[u8]) -> Option<Prepare> {
         });
         rest = behind;
     }
-    let prepared = PreparedShare::read(rest, bytes.len() - rest.len())?;
+    let prepared = PreparedPart::read(rest, bytes.len() - rest.len())?;
     let head = prepared.head;
-    share.claims = prepared.claims.iter().map(Claim::from).collect();
+    share.locks = prepared.locks.iter().map(LockRequest::from).collect();
     share.batch = prepared.ops.to_batch().ok()?;
     Some(Prepare {
         txn: head.txn,
         age: head.age,
         primary: head.primary,
-        primary_life: head.primary_life,
+        primary_incarnation: head.primary_incarnation,
         participants: prepared.participants().collect(),
         synced: head.synced,
         voters: head.voters,
@@ -101,14 +104,14 @@ fn read(bytes: &[u8]) -> Option<Prepare> {
         work: Prepared::Share(share),
         done_below: head.done_below,
         is_direct: head.is_direct,
-        is_bundle: head.is_bundle,
+        is_group: head.is_group_commit,
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::{Granule, ToPartition};
+    use crate::protocol::{LockKey, ToPartition};
     use quorate_base::ids::{Age, Incarnation, Millis, NodeId, PartitionId, TxnId};
     use quorate_batch::{Batch, OpCode, OpHead};
     use quorate_store::key_state::KeyState;
@@ -120,31 +123,31 @@ mod tests {
             txn,
             age: Age { time: 1, node: NodeId(2), tie: 3 },
             primary: PartitionId(1),
-            primary_life: Incarnation(5),
+            primary_incarnation: Incarnation(5),
             participants: [PartitionId(1), PartitionId(7)].into_iter().collect(),
             voters: 2,
             checked: Some(Millis(77)),
             synced: true,
             term,
-            is_bundle: matches!(work, Prepared::Share(_)),
+            is_group: matches!(work, Prepared::Share(_)),
             work,
             done_below: 2,
             is_direct: true,
         }))
     }
 
-    fn share() -> Share {
+    fn share() -> TxnPart {
         let (table, key) = (TableIndex::new(3).unwrap(), b"key".to_vec());
         let (code, partition) = (OpCode(1), PartitionId(7));
         let mut batch = Batch::new();
         batch.push(OpHead { code, partition, table, resp3: true, hash: 9 }, [&key[..], b"value"]);
-        let granule = Granule::Key(table, b"beside".to_vec());
-        let claims = vec![Claim { granule, access: Access::Read }];
-        Share { batch, claims, watched: vec![Watched { table, key, version: 77 }] }
+        let granule = LockKey::Key(table, b"beside".to_vec());
+        let locks = vec![LockRequest { key: granule, access: Access::Read }];
+        TxnPart { batch, locks, watched: vec![Watched { table, key, version: 77 }] }
     }
 
     #[test]
-    fn a_prepare_arrives_as_it_was_sent() {
+    fn prepare_round_trips() {
         let image = KeyState {
             table: TableIndex::default(),
             key: b"key".to_vec(),
@@ -153,7 +156,7 @@ mod tests {
         };
         for sent in [
             prepare(Prepared::Share(share()), None),
-            prepare(Prepared::Share(Share::default()), Some(Term(8))),
+            prepare(Prepared::Share(TxnPart::default()), Some(Term(8))),
             prepare(Prepared::Images(vec![image.clone()]), Some(Term(8))),
             prepare(Prepared::Whole(share().batch, vec![image]), None),
         ] {
@@ -163,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_prepare_is_refused_or_safe_to_read() {
+    fn corrupt_prepare_is_rejected_or_safe_to_read() {
         let bytes = rmp_serde::to_vec(&prepare(Prepared::Share(share()), None)).unwrap();
         for at in 0..bytes.len() {
             assert!(rmp_serde::from_slice::<ToPartition>(&bytes[..at]).is_err());

@@ -1,30 +1,31 @@
-//! The data directory of one node: whose it is, that one process uses it, and how it was left.
+//! A node's data directory: its owner, its lock, and the node state stored outside the log.
 //!
-//! A node that starts on another's directory, or beside a process that already uses its own, would
-//! break promises of the data there. So the directory carries an identity, in a file that an
-//! operator can read, and a lock that the kernel gives back however the process ends.
+//! Starting on another node's directory, or on one that is already in use, would break the data's
+//! guarantees. The directory therefore has a human-readable identity file, and a lock that the
+//! kernel releases when the process exits.
 //!
-//! It names the **layout** of what lies in it as well: of how many partitions, on which nodes. With
-//! another one the node would look for its keys in the wrong places.
+//! The identity file records the **layout**: the number of partitions and the nodes that hold them.
+//! With a different layout, the node would look for keys in the wrong places. The file also stores:
 //!
-//! It also remembers what must outlive the process and is no part of the log:
-//! - that the node was **ready** for the cluster's formation, before it says so to another node:
-//!   a cluster is formed once every node has said so, and until then no node promises anything. So a
-//!   directory that was ready and is not formed has lost nothing, and one that was never ready has
-//!   no part in a cluster that is formed: it stands in the place of one that was lost;
-//! - that the cluster was **formed**, so that a restart waits for a majority and not for all nodes;
-//! - which **replica** of each partition this is: another one when the node must rejoin as a new
-//!   member, because what it acknowledged may be lost;
-//! - the **suspect** partitions: their log may lack what was acknowledged, and until that is
-//!   settled the node takes no part in them;
-//! - the newest **segment** of the log, so that a log without it is refused, and whether a **note**
-//!   beside it says how far it is synced, so that a log without the note is refused too;
-//! - its **life**, so that the next one is later whatever the clock says, and what was **seen** of
-//!   the other nodes, to be told to a node that has lost its directory;
-//! - the **boot** of the machine it last ran in and whether it **stopped** cleanly: a process that
-//!   dies leaves its unsynced writes to the kernel, a machine that goes down takes them along.
+//! - **ready**: set before the node announces that it is ready to form the cluster. The cluster
+//!   forms once all nodes are ready, and no node acknowledges anything earlier. A ready directory
+//!   that is not yet formed has therefore lost nothing. A directory that was never ready, in a
+//!   formed cluster, must be the replacement for a lost one.
+//! - **formed**: whether the cluster has formed. If so, a restart waits for a majority instead of
+//!   all nodes.
+//! - **replica**: the generation of each partition's replica. It increases when acknowledged writes
+//!   may be lost, so that the node rejoins as a new member.
+//! - **suspect**: the unverified partitions, whose logs may lack acknowledged writes. The node
+//!   takes no part in them until they are resolved.
+//! - **segment** and **noted**: the newest log segment, and whether a sync marker exists. Startup
+//!   fails if either file is missing.
+//! - **life**: the node's incarnation, so that the next one is higher regardless of the clock.
+//! - **seen**: the latest incarnation and generation of each other node, for a node that loses its
+//!   directory.
+//! - **boot** and **stopped**: the machine's boot id during the last run, and whether the node
+//!   stopped cleanly. Unsynced writes survive a process crash, but not a machine crash.
 
-use super::disk::{Disk, File, RealDisk, failed, no_room};
+use super::disk::{Disk, File, RealDisk, failed, write_failed};
 use quorate_base::error::{Corrupt, Error, Result};
 use quorate_base::ids::{Incarnation, LastSeen, Millis, NodeId, PartitionId, WriterName};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,12 +33,12 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Whose data it is.
+/// The owner of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster's name in `cluster.yaml`.
     pub cluster: String,
-    /// The node.
+    /// The node's id.
     pub node: NodeId,
 }
 
@@ -47,17 +48,18 @@ impl fmt::Display for Identity {
     }
 }
 
-/// The data directory of one node, in use by this process until it is dropped.
+/// An open data directory, locked by this process until the value is dropped.
 pub struct Directory<D: Disk = RealDisk> {
     disk: D,
     path: PathBuf,
     #[cfg(test)]
     is_new: bool,
-    /// The cluster was formed when the directory was opened, and this was the last life.
+    /// Whether the cluster was already formed when the directory was opened. `last_incarnation` is the
+    /// incarnation stored at that time.
     was_formed: bool,
-    last_life: Incarnation,
-    /// As it is in the file.
-    record: Record,
+    last_incarnation: Incarnation,
+    /// The current contents of the identity file.
+    record: IdentityFile,
     _lock: D::Lock,
 }
 
@@ -70,21 +72,21 @@ pub struct Inspection {
     pub is_in_use: bool,
 }
 
-/// What the identity file says.
+/// The contents of the identity file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Record {
+struct IdentityFile {
     owner: Identity,
-    /// Names and values, in order.
+    /// The layout's fields as ordered name-value pairs.
     layout: Vec<(String, String)>,
-    life: Incarnation,
+    incarnation: Incarnation,
     segment: u32,
-    /// Whether there is a note of how far the log is synced.
-    noted: bool,
+    /// Whether the log has a sync marker.
+    has_sync_marker: bool,
     replica: u32,
-    /// The partitions whose replica is a later one.
+    /// Per-partition replica generations that supersede `replica`.
     replaced: BTreeMap<PartitionId, u32>,
-    suspects: BTreeSet<PartitionId>,
-    /// See [`Directory::writers`], the earliest first.
+    unverified: BTreeSet<PartitionId>,
+    /// The writer ids, oldest first. See [`Directory::writers`].
     writers: Vec<WriterName>,
     ready: bool,
     formed: bool,
@@ -93,12 +95,12 @@ struct Record {
     clean: bool,
 }
 
-/// What is written.
+/// The format version that this build writes.
 const FORMAT: &str = "6";
 /// The older formats that are readable. Such a directory becomes [`FORMAT`] when the node starts.
-const UPGRADED: [&str; 2] = ["4", "5"];
-/// These are not read: values or transactions were encoded otherwise.
-const EARLIER: [&str; 3] = ["1", "2", "3"];
+const UPGRADABLE_FORMAT: [&str; 2] = ["4", "5"];
+/// Unsupported older formats, which encoded values or transactions differently.
+const UNSUPPORTED_FORMATS: [&str; 3] = ["1", "2", "3"];
 const IDENTITY: &str = "identity";
 const LOCK: &str = "lock";
 const LOG: &str = "log";
@@ -106,25 +108,31 @@ const SNAPSHOTS: &str = "snapshots";
 const SYNCED: &str = "synced";
 const HEAD: &str = "# Whose data this directory holds. Kept by the node; do not edit.\n";
 
-/// What stands before the name of a field of the layout.
+/// The prefix of layout fields in the identity file.
 const LAYOUT: &str = "layout.";
 
-/// The field of the layout that says which nodes hold what. A directory that has one keeps it, whatever
-/// a new one would be given.
+/// The layout field that assigns partitions to nodes. A stored placement takes precedence over a
+/// newly computed one.
 pub const PLACEMENT: &str = "placement";
 
-/// No identity is longer: it may name the most partitions that a cluster has twice.
+/// The maximum size of the identity file, in bytes. It is enough to list every partition of the
+/// largest cluster twice.
 const IDENTITY_BYTES_MAX: u64 = 4 << 20;
 
 impl<D: Disk> Directory<D> {
-    /// Opens a node's directory, and makes it if there is none. `layout` names what must be as it was
-    /// for its data to be found; it is empty where nothing is to be kept.
+    /// Opens and locks a node's data directory, creating it if needed. `layout` lists the settings
+    /// that must stay unchanged for the data to be found. It is empty if the node persists no
+    /// table.
     ///
     /// # Errors
-    /// [`Error::Directory`] names the directory and both sides when it belongs to another node or
-    /// cluster or is of another layout, when a process uses it, when a newer version made it, or
-    /// when it holds a log but does not say whose. [`Error::Corrupt`] when its identity cannot be
-    /// read.
+    /// [`Error::Directory`], naming the directory and any conflicting values, if the directory:
+    ///
+    /// - belongs to another node or cluster, or has a different layout;
+    /// - is in use by another process;
+    /// - has an unsupported format; or
+    /// - contains data but no identity file.
+    ///
+    /// [`Error::Corrupt`] if the identity file is damaged.
     pub fn open(
         disk: D,
         path: &Path,
@@ -132,7 +140,7 @@ impl<D: Disk> Directory<D> {
         layout: &[(&str, String)],
     ) -> Result<Directory<D>> {
         let shown = path.display();
-        disk.make_dir(path).map_err(no_room(path, 0))?;
+        disk.make_dir(path).map_err(write_failed(path, 0))?;
         let lock = disk.lock(&path.join(LOCK)).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => Error::Directory(format!(
                 "data directory {shown} is in use by another process (wanted by {owner})"
@@ -140,24 +148,26 @@ impl<D: Disk> Directory<D> {
             _ => failed("lock", &path.join(LOCK))(error),
         })?;
         let (record, is_new) = load(&disk, path, owner, layout)?;
-        let (path, was_formed, last_life) = (path.to_owned(), record.formed, record.life);
+        let (path, was_formed, last_incarnation) =
+            (path.to_owned(), record.formed, record.incarnation);
         let directory = Directory {
             disk,
             path,
             #[cfg(test)]
             is_new,
             was_formed,
-            last_life,
+            last_incarnation,
             record,
             _lock: lock,
         };
         let path = &directory.path;
         for dir in [directory.log_dir(), directory.snapshots_dir()] {
-            directory.disk.make_dir(&dir).map_err(no_room(&dir, 0))?;
+            directory.disk.make_dir(&dir).map_err(write_failed(&dir, 0))?;
         }
         if is_new {
             directory.save(&directory.record)?;
-            // The directory's own name, and those above it that may be as new.
+            // Make the new directory's own entry durable, along with any ancestors that were just
+            // created.
             for above in path.ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty()) {
                 if directory.disk.sync_dir(above).is_err() {
                     break;
@@ -188,99 +198,103 @@ impl<D: Disk> Directory<D> {
         Ok(Inspection { placement: record.placement().map(str::to_owned), is_in_use })
     }
 
-    /// Which nodes hold what, if anything is kept.
+    /// Returns the stored assignment of partitions to nodes, or `None` if the node persists no
+    /// table.
     pub fn placement(&self) -> Option<&str> {
         self.record.placement()
     }
 
-    /// Where the log is.
+    /// Returns the path of the log directory.
     pub fn log_dir(&self) -> PathBuf {
         self.path.join(LOG)
     }
 
-    /// Where the snapshots are.
+    /// Returns the path of the snapshot directory.
     pub fn snapshots_dir(&self) -> PathBuf {
         self.path.join(SNAPSHOTS)
     }
 
-    /// Where it is noted how far the log is synced.
+    /// Returns the path of the log's sync marker.
     pub fn synced_file(&self) -> PathBuf {
         self.path.join(SYNCED)
     }
 
-    /// The newest segment of the log; 0 if there was none.
+    /// Returns the number of the newest log segment, or 0 if there is none.
     pub fn segment(&self) -> u32 {
         self.record.segment
     }
 
-    /// This segment of the log is written to, and nothing in it counts yet.
+    /// Persists the number of the segment being written. Call this before relying on any record in
+    /// that segment.
     pub fn mark_segment(&mut self, segment: u32) -> Result<()> {
         self.change(|record| record.segment = segment)
     }
 
-    /// Whether this process made the directory.
+    /// Returns whether this process created the directory.
     #[cfg(test)]
     pub(crate) fn is_new(&self) -> bool {
         self.is_new
     }
 
-    /// Whether the node was ready for the cluster's formation, in this process or an earlier one.
+    /// Returns whether the node has been ready to form the cluster, in this run or an earlier one.
     pub fn is_ready(&self) -> bool {
         self.record.ready
     }
 
-    /// The node has met all others and is about to say so.
+    /// Persists that the node has contacted all other nodes. Call this before announcing readiness.
     pub fn mark_ready(&mut self) -> Result<()> {
         self.change(|record| record.ready = true)
     }
 
-    /// Whether the cluster has been formed.
+    /// Returns whether the cluster has formed.
     pub fn is_formed(&self) -> bool {
         self.record.formed
     }
 
-    /// The cluster is formed, for good.
+    /// Persists that the cluster has formed. The flag is never cleared.
     pub fn mark_formed(&mut self) -> Result<()> {
         self.change(|record| record.formed = true)
     }
 
-    /// Which replica of a partition the node is, from 1.
+    /// Returns the generation of this node's replica of `partition`, starting at 1.
     pub fn replica_of(&self, partition: PartitionId) -> u32 {
         let replaced = self.record.replaced.get(&partition).copied();
         self.record.replica.max(replaced.unwrap_or_default())
     }
 
-    /// The latest generation of any of its replicas.
+    /// Returns the highest generation of any of this node's replicas or writer ids.
     pub(crate) fn latest_replica(&self) -> u32 {
         let writers = self.record.writers.iter().map(|writer| writer.number);
         self.record.replaced.values().copied().chain(writers).fold(self.record.replica, u32::max)
     }
 
-    /// All that the node acknowledged is lost, in a cluster that is formed: it goes on as another
-    /// replica of each partition, whose number this answers. A directory that is lost again does not
-    /// know the number that the one before it chose: `seen` is the latest one that other nodes know,
-    /// `second` is the wall clock's, for what none of them has seen.
-    pub fn begin_anew(&mut self, second: u64, seen: u32) -> Result<u32> {
+    /// Assigns a new generation to all replicas and returns it. Used when a node has lost its data
+    /// in a formed cluster.
+    ///
+    /// The lost directory's generation is unknown, so the new one is chosen above `seen`, the
+    /// highest that other nodes know. It is also at least `second`, the wall clock in Unix seconds,
+    /// in case a generation was used that no other node saw.
+    pub fn reset_replicas(&mut self, second: u64, seen: u32) -> Result<u32> {
         let last = self.latest_replica().max(seen);
         self.change(|record| {
-            record.replica = later(last, second);
+            record.replica = next_generation(last, second);
             record.replaced.clear();
             record.writers.clear();
-            record.suspects.clear();
+            record.unverified.clear();
             record.formed = true;
         })?;
         Ok(self.record.replica)
     }
 
-    /// The partitions whose log may lack what was acknowledged.
-    pub fn suspects(&self) -> &BTreeSet<PartitionId> {
-        &self.record.suspects
+    /// Returns the unverified partitions, whose logs may lack acknowledged writes.
+    pub fn unverified(&self) -> &BTreeSet<PartitionId> {
+        &self.record.unverified
     }
 
-    /// The suspicion of these partitions is settled: the node goes on as another replica of those
-    /// in `replaced`, and as the same replica of those in `trusted`. `second` as for
-    /// [`Directory::begin_anew`].
-    pub fn settle(
+    /// Resolves unverified partitions. Each partition in `replaced` gets a new replica generation,
+    /// and each in `trusted` keeps its current one. `second` is the wall clock, as for
+    /// [`Directory::reset_replicas`].
+    pub fn resolve_unverified(
         &mut self,
         replaced: &[PartitionId],
         trusted: &[PartitionId],
@@ -288,57 +302,62 @@ impl<D: Disk> Directory<D> {
     ) -> Result<()> {
         let mut next = self.record.clone();
         for &partition in replaced {
-            next.replaced.insert(partition, later(self.replica_of(partition), second));
+            next.replaced.insert(partition, next_generation(self.replica_of(partition), second));
         }
         let settled: BTreeSet<PartitionId> = replaced.iter().chain(trusted).copied().collect();
-        next.suspects.retain(|partition| !settled.contains(partition));
+        next.unverified.retain(|partition| !settled.contains(partition));
         self.change(|record| *record = next)
     }
 
-    /// What was seen of another node.
+    /// Returns the highest incarnation and replica generation seen from `node`.
     pub fn last_seen(&self, node: NodeId) -> LastSeen {
         self.record.seen.get(&node).copied().unwrap_or_default()
     }
 
-    /// Another node was seen in this life, with replicas of this generation.
+    /// Persists that `node` was seen with this incarnation and replica generation. The stored
+    /// values never decrease.
     pub fn mark_seen(&mut self, node: NodeId, seen: LastSeen) -> Result<()> {
         self.change(|record| {
             let known = record.seen.entry(node).or_default();
-            *known = known.and(seen);
+            *known = known.merge(seen);
         })
     }
 
-    /// The last life that no other node can have seen a later one than, before this process; none if
-    /// the directory cannot know.
-    pub fn last_life(&self) -> Option<Incarnation> {
-        (self.was_formed && self.last_life != Incarnation::default()).then_some(self.last_life)
+    /// Returns the incarnation of the previous run, which is the highest that other nodes can have
+    /// seen before this process started. Returns `None` if there was no previous run or the cluster
+    /// had not formed, since the directory may then replace a lost one.
+    pub fn last_incarnation(&self) -> Option<Incarnation> {
+        (self.was_formed && self.last_incarnation != Incarnation::default())
+            .then_some(self.last_incarnation)
     }
 
-    /// Node `by` has seen this node in a later life, or replicas of it of a later generation. Answers
-    /// the life that the node goes on in.
+    /// Handles a report that node `by` has seen a newer incarnation or replica generation of this
+    /// node. Raises the local values above the reported ones, and returns the incarnation to use.
     ///
     /// # Errors
-    /// [`Error::Directory`] when the directory is of a node that was formed: then an earlier copy of
-    /// it is in its place, and what was acknowledged since is not there.
-    pub fn outlived(&mut self, by: NodeId, seen: LastSeen) -> Result<Incarnation> {
+    /// [`Error::Directory`] if the directory was already formed when it was opened. It must then
+    /// have been restored from an old copy, and lacks the writes acknowledged since.
+    pub fn bump_incarnation(&mut self, by: NodeId, seen: LastSeen) -> Result<Incarnation> {
         if self.was_formed {
             let (shown, owner) = (self.path.display(), &self.record.owner);
-            let own = self.last_life.0;
+            let own = self.last_incarnation.0;
             return Err(Error::Directory(format!(
                 "data directory {shown} is older than what node {by} has seen of {owner} (life \
                  {own} and {}, replicas of generation {} and {}): an earlier copy is in its place, \
                  and what was acknowledged since is missing. Move it away and start the node again, \
                  which then rejoins with new replicas",
-                seen.life.0,
+                seen.incarnation.0,
                 self.latest_replica(),
                 seen.generation
             )));
         }
         let late = seen.generation > self.latest_replica();
         self.change(|record| {
-            // It may have been heard before.
-            if late || record.life <= seen.life {
-                record.life = Incarnation(record.life.max(seen.life).0.saturating_add(1));
+            // The same report may have been handled already, so raise the incarnation only if
+            // necessary.
+            if late || record.incarnation <= seen.incarnation {
+                record.incarnation =
+                    Incarnation(record.incarnation.max(seen.incarnation).0.saturating_add(1));
             }
             if late && record.formed {
                 record.replica = seen.generation.saturating_add(1);
@@ -346,7 +365,7 @@ impl<D: Disk> Directory<D> {
                 record.writers.clear();
             }
         })?;
-        Ok(self.record.life)
+        Ok(self.record.incarnation)
     }
 
     /// Returns whether the last run ended without a clean stop. The log may then lack its last
@@ -355,29 +374,32 @@ impl<D: Disk> Directory<D> {
         !self.record.clean && self.record.formed
     }
 
-    /// Under which numbers the copies of eventual tables have written, beside those of their replicas.
+    /// Returns the writer ids that eventual-table replicas have used in place of their replica
+    /// generation.
     pub fn writers(&self) -> &[WriterName] {
         &self.record.writers
     }
 
-    /// Copies of eventual tables, each with the last term of its log, may lack writes of their own that others
-    /// have heard of: from now on they write under another number. `second` as for
-    /// [`Directory::begin_anew`].
+    /// Assigns a new writer id to eventual-table replicas that may have lost their own writes after
+    /// other nodes received them. `copies` lists each partition with the last term of its log.
+    /// `second` is the wall clock, as for [`Directory::reset_replicas`].
     pub fn rename_writers(
         &mut self,
         copies: impl IntoIterator<Item = (PartitionId, u64)>,
         second: u64,
     ) -> Result<()> {
-        let number = later(self.latest_replica(), second);
+        let number = next_generation(self.latest_replica(), second);
         let fresh = copies.into_iter().map(|(copy, after)| WriterName { copy, after, number });
         let fresh: Vec<WriterName> = fresh.collect();
         self.change(|record| record.writers.extend(fresh))
     }
 
-    /// The node runs in this boot of the machine. Where the boot is not known it is empty, and may
-    /// be another than the last; `clock` is the wall clock's, in milliseconds. Answers the life
-    /// that begins, later than any before. If the node ran when the machine went down, the
-    /// partitions of which it acknowledged what was `unsynced` are suspect from now on.
+    /// Persists that the node is running, and returns its new incarnation, which is higher than all
+    /// earlier ones.
+    ///
+    /// `boot` is the machine's boot id. It is empty if unknown, which counts as a reboot. `clock`
+    /// is the wall clock in ms. `unsynced` lists the partitions that acknowledge writes before
+    /// syncing. They become unverified if the machine went down while the node was running.
     pub fn mark_running(
         &mut self,
         boot: &str,
@@ -387,29 +409,29 @@ impl<D: Disk> Directory<D> {
         let boot: String = boot.chars().filter(|c| !c.is_control()).collect();
         let boot = boot.trim().to_owned();
         let noted = !is_absent(&self.disk, &self.synced_file());
-        if noted && !self.record.noted {
-            // Its name must last before anything relies on it.
+        if noted && !self.record.has_sync_marker {
+            // The marker's directory entry must be durable before the identity file requires it.
             self.disk.sync_dir(&self.path).map_err(failed("sync", &self.path))?;
         }
         self.change(|record| {
-            record.noted |= noted;
+            record.has_sync_marker |= noted;
             let went_down = boot.is_empty() || record.boot.as_deref() != Some(boot.as_str());
             if went_down && !record.clean && record.formed {
-                record.suspects.extend(unsynced);
+                record.unverified.extend(unsynced);
             }
             record.boot = Some(boot).filter(|boot| !boot.is_empty());
             record.clean = false;
-            record.life = record.life.next(clock);
+            record.incarnation = record.incarnation.next(clock);
         })?;
-        Ok(self.record.life)
+        Ok(self.record.incarnation)
     }
 
-    /// The node has synced everything and stops.
+    /// Persists a clean shutdown. Call this after syncing all data.
     pub fn mark_clean(&mut self) -> Result<()> {
         self.change(|record| record.clean = true)
     }
 
-    fn change(&mut self, change: impl FnOnce(&mut Record)) -> Result<()> {
+    fn change(&mut self, change: impl FnOnce(&mut IdentityFile)) -> Result<()> {
         let mut record = self.record.clone();
         change(&mut record);
         if record != self.record {
@@ -419,15 +441,15 @@ impl<D: Disk> Directory<D> {
         Ok(())
     }
 
-    /// Writes the identity aside and puts it in place: there is always a whole one.
-    fn save(&self, record: &Record) -> Result<()> {
-        let (aside, place) = (self.path.join("identity.new"), self.path.join(IDENTITY));
+    /// Replaces the identity file atomically, by syncing a temporary file and renaming it.
+    fn save(&self, record: &IdentityFile) -> Result<()> {
+        let (temp_path, place) = (self.path.join("identity.new"), self.path.join(IDENTITY));
         let text = record.text();
         let needed = text.len() as u64;
-        let file = self.disk.create(&aside).map_err(no_room(&aside, needed))?;
-        file.write_at(text.as_bytes(), 0).map_err(no_room(&aside, needed))?;
-        file.sync_data().map_err(failed("sync", &aside))?;
-        self.disk.rename(&aside, &place).map_err(failed("write", &place))?;
+        let file = self.disk.create(&temp_path).map_err(write_failed(&temp_path, needed))?;
+        file.write_at(text.as_bytes(), 0).map_err(write_failed(&temp_path, needed))?;
+        file.sync_data().map_err(failed("sync", &temp_path))?;
+        self.disk.rename(&temp_path, &place).map_err(failed("write", &place))?;
         self.disk.sync_dir(&self.path).map_err(failed("sync", &self.path))
     }
 }
@@ -439,22 +461,22 @@ fn load<D: Disk>(
     path: &Path,
     owner: Identity,
     layout: &[(&str, String)],
-) -> Result<(Record, bool)> {
+) -> Result<(IdentityFile, bool)> {
     let shown = path.display();
     let names = disk.list(path).map_err(failed("list", path))?;
     let is_new = !names.iter().any(|name| name == IDENTITY);
     let layout: Vec<(String, String)> =
         layout.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
-    let new = Record {
+    let new = IdentityFile {
         owner,
         layout,
-        life: Incarnation::default(),
+        incarnation: Incarnation::default(),
         segment: 0,
         replica: 1,
         replaced: BTreeMap::new(),
-        suspects: BTreeSet::new(),
+        unverified: BTreeSet::new(),
         writers: Vec::new(),
-        noted: false,
+        has_sync_marker: false,
         ready: false,
         formed: false,
         seen: BTreeMap::new(),
@@ -467,7 +489,7 @@ fn load<D: Disk>(
         let problem = format!("data directory {shown} belongs to {found}, not to {wanted}");
         return Err(Error::Directory(problem));
     }
-    if let Some(problem) = record.moved(&new.layout) {
+    if let Some(problem) = record.layout_changes(&new.layout) {
         return Err(Error::Directory(format!(
             "data directory {shown} is laid out otherwise: {problem}. Keys would be looked for \
              where they are not. Put it back as it was; to change it, save the cluster with \
@@ -475,7 +497,7 @@ fn load<D: Disk>(
         )));
     }
     let note = path.join(SYNCED);
-    if record.noted && is_absent(disk, &note) {
+    if record.has_sync_marker && is_absent(disk, &note) {
         let problem = "the file is missing, and the log's end cannot be told without it";
         return Err(Error::Corrupt(Corrupt { file: note, offset: 0, problem: problem.into() }));
     }
@@ -499,12 +521,13 @@ fn load<D: Disk>(
     Ok((record, is_new))
 }
 
-/// The latest second that names a replica, in the year 2065: a clock that is ahead of that must not
-/// use up all numbers that there are.
+/// The highest Unix time, in seconds, that is used as a generation (in the year 2065). The cap
+/// stops a clock set far ahead from exhausting the `u32` range.
 const SECOND_MAX: u64 = 3_000_000_000;
 
-/// A replica's number that was never given before: the second it is given in, or the next.
-fn later(last: u32, second: u64) -> u32 {
+/// Returns an unused replica generation: the current Unix second or `last + 1`, whichever is
+/// higher.
+fn next_generation(last: u32, second: u64) -> u32 {
     (second.min(SECOND_MAX) as u32).max(last.saturating_add(1))
 }
 
@@ -516,7 +539,7 @@ fn has_files<D: Disk>(disk: &D, dir: &Path) -> bool {
     disk.list(dir).is_ok_and(|names| !names.is_empty())
 }
 
-fn read<D: Disk>(disk: &D, dir: &Path) -> Result<Record> {
+fn read<D: Disk>(disk: &D, dir: &Path) -> Result<IdentityFile> {
     let path = dir.join(IDENTITY);
     let bytes = disk.open(&path).and_then(|file| file.read_range(0, IDENTITY_BYTES_MAX));
     let bytes = bytes.map_err(failed("read", &path))?;
@@ -525,10 +548,10 @@ fn read<D: Disk>(disk: &D, dir: &Path) -> Result<Record> {
     };
     let text = std::str::from_utf8(&bytes).map_err(|_| damaged("it is no text"))?;
     let format = field(text, "format").ok_or_else(|| damaged("it names no format"))?;
-    if !sealed(text) {
+    if !has_valid_checksum(text) {
         return Err(damaged("its checksum is wrong"));
     }
-    if EARLIER.contains(&format) {
+    if UNSUPPORTED_FORMATS.contains(&format) {
         return Err(Error::Directory(format!(
             "data directory {} is of format {format}, which this version does not read. Save the \
              cluster with the version that wrote it (--role admin backup) and restore that into a \
@@ -536,18 +559,20 @@ fn read<D: Disk>(disk: &D, dir: &Path) -> Result<Record> {
             dir.display()
         )));
     }
-    if format != FORMAT && !UPGRADED.contains(&format) {
+    if format != FORMAT && !UPGRADABLE_FORMAT.contains(&format) {
         let problem = format!("{} is of format {format}, which is not known", path.display());
         return Err(Error::Directory(problem));
     }
-    Record::parse(text).ok_or_else(|| damaged("a field is missing or makes no sense"))
+    IdentityFile::parse(text).ok_or_else(|| damaged("a field is missing or makes no sense"))
 }
 
-/// What was changed, in the words of `cluster.yaml`, which has no field for how tables are kept
-/// together. Whether a log is synced or written at intervals may change, and is not kept.
-fn told_moved(name: &str, was: &str, now: &str) -> String {
+/// Describes a changed layout field in the terms of `cluster.yaml`, which has no field for storage
+/// classes. Switching between `sync` and `interval` durability is allowed, so that setting is not
+/// stored.
+fn describe_layout_change(name: &str, was: &str, now: &str) -> String {
     let (what, words): (_, fn(&str) -> String) = match name {
-        // Tables that are kept alike share their partitions: kinds can neither be joined nor divided.
+        // Tables of the same storage class share partitions, so classes can be neither merged nor
+        // split.
         "classes" => ("in how many ways tables are kept (mode, replicas, durability)", |classes| {
             let class = |class: &str| match class.split(',').collect::<Vec<_>>()[..] {
                 [mode, replicas, "disk"] => {
@@ -573,26 +598,28 @@ fn told_moved(name: &str, was: &str, now: &str) -> String {
     format!("{what} was {was} when it was made, and the configuration says {now}")
 }
 
-impl Record {
+impl IdentityFile {
     fn placement(&self) -> Option<&str> {
         self.layout.iter().find(|(name, _)| name == PLACEMENT).map(|(_, value)| value.as_str())
     }
 
-    /// Describes the fields of the layout that changed, if any. A record that has none is of a node that
-    /// kept nothing.
-    fn moved(&self, layout: &[(String, String)]) -> Option<String> {
+    /// Describes the layout fields that differ from `layout`, if any. An empty stored layout
+    /// matches anything, because such a node persisted no table.
+    fn layout_changes(&self, layout: &[(String, String)]) -> Option<String> {
         let now = |name: &String| {
             let field = layout.iter().find(|(other, _)| other == name);
             field.map_or("nothing", |(_, value)| value.as_str())
         };
         let fixed = self.layout.iter().filter(|(name, _)| name != PLACEMENT);
         let moved = fixed.filter(|(name, was)| now(name) != was);
-        moved.map(|(name, was)| told_moved(name, was, now(name))).reduce(|a, b| format!("{a}; {b}"))
+        moved
+            .map(|(name, was)| describe_layout_change(name, was, now(name)))
+            .reduce(|a, b| format!("{a}; {b}"))
     }
 
     fn text(&self) -> String {
-        let Record { owner: Identity { cluster, node }, life, replica, .. } = self;
-        let Record { formed, boot, clean, .. } = self;
+        let IdentityFile { owner: Identity { cluster, node }, incarnation, replica, .. } = self;
+        let IdentityFile { formed, boot, clean, .. } = self;
         let layout = self.layout.iter().map(|(name, value)| format!("{LAYOUT}{name}: {value}\n"));
         let layout: String = layout.collect();
         let boot = boot.as_deref().unwrap_or("none");
@@ -601,11 +628,11 @@ impl Record {
         let text = format!(
             "{HEAD}format: {FORMAT}\ncluster: {cluster}\nnode: {node}\n{layout}{}{}{}replica: {replica}\n\
              {}{}{}{}formed: {formed}\n{}boot: {boot}\nstopped: {stopped}\n",
-            line("life", (life.0 > 0).then(|| life.0.to_string()).into_iter()),
+            line("life", (incarnation.0 > 0).then(|| incarnation.0.to_string()).into_iter()),
             line("segment", (self.segment > 0).then(|| self.segment.to_string()).into_iter()),
-            line("noted", self.noted.then(|| "yes".to_owned()).into_iter()),
+            line("noted", self.has_sync_marker.then(|| "yes".to_owned()).into_iter()),
             line("replaced", self.replaced.iter().map(|(id, number)| format!("{id}={number}"))),
-            line("suspect", self.suspects.iter().map(PartitionId::to_string)),
+            line("suspect", self.unverified.iter().map(PartitionId::to_string)),
             line(
                 "writers",
                 self.writers.iter().map(|WriterName { copy, after, number }| {
@@ -615,8 +642,8 @@ impl Record {
             line("ready", self.ready.then(|| "yes".to_owned()).into_iter()),
             line(
                 "seen",
-                self.seen.iter().map(|(node, LastSeen { life, generation })| {
-                    format!("{node}={}/{generation}", life.0)
+                self.seen.iter().map(|(node, LastSeen { incarnation, generation })| {
+                    format!("{node}={}/{generation}", incarnation.0)
                 })
             ),
         );
@@ -624,9 +651,9 @@ impl Record {
         format!("{text}crc: {crc:08x}\n")
     }
 
-    fn parse(text: &str) -> Option<Record> {
+    fn parse(text: &str) -> Option<IdentityFile> {
         let word = |name| field(text, name);
-        let record = Record {
+        let record = IdentityFile {
             owner: Identity {
                 cluster: word("cluster")?.to_owned(),
                 node: NodeId(word("node")?.parse().ok()?),
@@ -636,15 +663,17 @@ impl Record {
                 .filter_map(|line| line.strip_prefix(LAYOUT)?.split_once(": "))
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .collect(),
-            life: Incarnation(word("life").map_or(Some(0), |life| life.parse().ok())?),
+            incarnation: Incarnation(
+                word("life").map_or(Some(0), |incarnation| incarnation.parse().ok())?,
+            ),
             segment: word("segment").map_or(Some(0), |segment| segment.parse().ok())?,
-            noted: word("noted").is_some(),
+            has_sync_marker: word("noted").is_some(),
             replica: word("replica")?.parse().ok()?,
             replaced: list(word("replaced"), |word| {
                 let (id, number) = word.split_once('=')?;
                 Some((PartitionId(id.parse().ok()?), number.parse().ok()?))
             })?,
-            suspects: list(word("suspect"), |id| Some(PartitionId(id.parse().ok()?)))?,
+            unverified: list(word("suspect"), |id| Some(PartitionId(id.parse().ok()?)))?,
             writers: list(word("writers"), |word| {
                 let (copy, writer) = word.split_once('=')?;
                 let (after, number) = writer.split_once('/')?;
@@ -658,21 +687,22 @@ impl Record {
             formed: word("formed")? == "yes",
             seen: list(word("seen"), |word| {
                 let (node, seen) = word.split_once('=')?;
-                let (life, generation) = seen.split_once('/')?;
-                let life = Incarnation(life.parse().ok()?);
-                let seen = LastSeen { life, generation: generation.parse().ok()? };
+                let (incarnation, generation) = seen.split_once('/')?;
+                let incarnation = Incarnation(incarnation.parse().ok()?);
+                let seen = LastSeen { incarnation, generation: generation.parse().ok()? };
                 Some((NodeId(node.parse().ok()?), seen))
             })?,
             boot: word("boot").filter(|boot| *boot != "none").map(str::to_owned),
             clean: word("stopped")? == "cleanly",
         };
-        // A field that was not understood would be lost by the next write.
+        // Reject a file that does not round-trip, because the next write would drop its unknown
+        // fields.
         let stays = |line: &&str| !line.starts_with("format: ") && !line.starts_with("crc: ");
         record.text().lines().filter(stays).eq(text.lines().filter(stays)).then_some(record)
     }
 }
 
-/// A line of the identity that is there only if it says something.
+/// Formats an optional line of the identity file. Returns an empty string if there are no values.
 fn line(name: &str, words: impl Iterator<Item = String>) -> String {
     let words: Vec<String> = words.collect();
     if words.is_empty() { String::new() } else { format!("{name}: {}\n", words.join(" ")) }
@@ -686,8 +716,8 @@ fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
 }
 
-/// Whether the last line is the checksum of those before it.
-fn sealed(text: &str) -> bool {
+/// Returns whether the last line is the checksum of the preceding lines.
+fn has_valid_checksum(text: &str) -> bool {
     text.rfind("crc: ").is_some_and(|at| {
         let crc = crc32fast::hash(&text.as_bytes()[..at]);
         text[at..] == format!("crc: {crc:08x}\n")

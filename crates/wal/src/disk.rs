@@ -1,16 +1,17 @@
-//! What storage asks of a disk, and the real one.
+//! The file system interface, and its real implementation.
 //!
-//! The rules that everything above is built on, which are those of POSIX and of no file system in
-//! particular:
-//! - What was written is safe after [`File::sync_data`], and only then. Before it, every block may
-//!   be old, new, or torn somewhere between, each by itself.
-//! - A name is safe after [`Disk::sync_dir`]: syncing a file does not save its name.
-//! - Bytes that are written again with the values they had do not change, however the write is cut.
-//!   (Blocks of synced records are written again when the next batch starts in the same block.)
-//! - A failed sync says nothing about any later one: the kernel may have dropped the pages (see
-//!   Rebello et al. 2020, "Can Applications Recover from fsync Failures?"). It is never retried.
+//! The crate assumes only the following POSIX behaviour, not that of any particular file system:
+//!
+//! - Written data is durable only after [`File::sync_data`]. Until then, a crash may leave each
+//!   block old, new or torn, independently of the others.
+//! - A directory entry is durable only after [`Disk::sync_dir`]. Syncing the file is not enough.
+//! - Rewriting bytes with their current values never changes them, even if the write is torn. The
+//!   log relies on this when a batch starts in a block that holds synced records.
+//! - After a failed sync, a successful one proves nothing, because the kernel may have dropped the
+//!   dirty pages (Rebello et al. 2020, "Can Applications Recover from fsync Failures?"). A failed
+//!   sync is never retried.
 
-use quorate_base::error::{Error, Full};
+use quorate_base::error::{DiskFull, Error};
 use std::fs::{self, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
@@ -18,63 +19,68 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-/// Bytes of a block: what a disk takes past the page cache, and no less. Most disks' are smaller.
+/// The size and alignment of direct I/O, in bytes. Most disks have smaller blocks.
 pub(crate) const BLOCK: usize = 4096;
 
-/// Zeros are written this many bytes at a time.
+/// The buffer of zeros for preallocation. Its length is the size of each write.
 static ZEROS: Blocks = Blocks([0; 256 << 10]);
 
-/// Blocks where a block may be in memory.
+/// A block-aligned buffer.
 #[repr(align(4096))]
 struct Blocks([u8; 256 << 10]);
 
-/// A place for files.
+/// A file system.
 pub trait Disk {
     /// An open file.
     type File: File;
-    /// A lock that is held until it is dropped or the process ends, however it ends.
+    /// A lock that is held until it is dropped or the process exits for any reason.
     type Lock;
 
-    /// Makes an empty file, or empties the one that is there, and opens it.
+    /// Creates or truncates a file, and opens it.
     fn create(&self, path: &Path) -> io::Result<Self::File>;
     /// Opens a file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Self::File>;
-    /// Opens a file for writing past the kernel's page cache, if the file system has a way: blocks
-    /// of [`BLOCK`] bytes, at multiples of that, from memory that starts at one.
+    /// Opens a file for direct writes that bypass the page cache, or returns `None` if that is
+    /// unsupported. The offset, length and memory address of each write must be multiples of
+    /// [`BLOCK`].
     fn open_direct(&self, _: &Path) -> Option<Self::File> {
         None
     }
-    /// Gives a file another name, in place of any file that has it.
+    /// Renames a file, replacing any existing file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Makes a directory and those above it; one that is there is left alone.
+    /// Creates a directory and its parents, unless they exist.
     fn make_dir(&self, path: &Path) -> io::Result<()>;
-    /// The names in a directory, in order.
+    /// Returns the sorted names in a directory.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// Makes the names in a directory survive a power cut.
+    /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Takes the lock that a file stands for, making the file if needed.
+    /// Takes an exclusive lock on a file, creating the file if needed.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] when another process holds it.
+    /// [`io::ErrorKind::WouldBlock`] if another process holds the lock.
     fn lock(&self, path: &Path) -> io::Result<Self::Lock>;
 }
 
-/// An open file. Reads and writes say where; there is no position.
+/// An open file. It has no cursor: every read and write takes an offset.
 pub trait File {
-    /// Reads what is there at `offset`: fewer bytes than asked for only at the file's end.
+    /// Reads into `buffer` from `offset` and returns the byte count, which is short only at the end
+    /// of the file.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
-    /// Writes all of `bytes`. After an error any part of them may be there.
+    /// Writes all of `bytes` at `offset`. After an error, any part of the data may have been
+    /// written.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
-    /// Makes all that was written survive a power cut. A failure is final.
+    /// Makes all previous writes durable. A failure must not be retried.
     fn sync_data(&self) -> io::Result<()>;
-    /// The file's length in bytes.
+    /// Returns the file's length in bytes.
     fn length(&self) -> io::Result<u64>;
 
-    /// Grows the file with zeros, so that writing there later allocates nothing and cannot find
-    /// the disk full. (Written zeros rather than `fallocate`: the first write into an unwritten
-    /// extent changes the file's metadata, which a sync must then write too.)
+    /// Extends the file with zeros, so that later writes to the range allocate nothing and cannot
+    /// hit a full disk.
+    ///
+    /// `fallocate` is not used, because the first write to an unwritten extent changes metadata
+    /// that the next sync must also flush.
     fn preallocate(&self, from: u64, to: u64) -> io::Result<()> {
         let mut at = from;
         while at < to {
@@ -85,7 +91,7 @@ pub trait File {
         Ok(())
     }
 
-    /// The bytes from `from` to `to`, or as far as the file goes.
+    /// Reads the bytes in `from..to`, stopping at the end of the file.
     fn read_range(&self, from: u64, to: u64) -> io::Result<Vec<u8>> {
         let wanted = to.min(self.length()?).saturating_sub(from);
         let mut bytes = vec![0; wanted as usize];
@@ -95,23 +101,23 @@ pub trait File {
     }
 }
 
-/// How long it is tried to open a file while the process, or the machine, has too many open: others
-/// close theirs, and a node must not end for a moment's want.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long to retry an open while the process or system is out of file descriptors. The shortage
+/// is usually brief and should not stop the node.
+const OPEN_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often it is tried.
-const TRY_EVERY: Duration = Duration::from_millis(20);
+/// The interval between retries.
+const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Opens something, and tries again while there is no file descriptor for it.
-fn patiently<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
-    let tries = PATIENCE.as_millis() / TRY_EVERY.as_millis();
+/// Calls `open`, and retries while no file descriptor is available.
+fn retry_open<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    let tries = OPEN_RETRY_TIMEOUT.as_millis() / OPEN_RETRY_INTERVAL.as_millis();
     for number in 0..tries {
         match open() {
             Err(error) if is_exhausted(&error) => {
                 if number == 0 {
                     ::log::warn!(target: "disk", "waiting for a file descriptor: {error}");
                 }
-                thread::sleep(TRY_EVERY);
+                thread::sleep(OPEN_RETRY_INTERVAL);
             }
             opened => return opened,
         }
@@ -119,12 +125,12 @@ fn patiently<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
     open()
 }
 
-/// Whether an error says that the process or the machine has no file descriptor left.
+/// Returns whether `error` means that the process or system is out of file descriptors.
 fn is_exhausted(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
 }
 
-/// The machine's own file system.
+/// The operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
@@ -135,11 +141,11 @@ impl Disk for RealDisk {
     fn create(&self, path: &Path) -> io::Result<fs::File> {
         let mut options = fs::File::options();
         options.read(true).write(true).create(true).truncate(true);
-        patiently(|| options.open(path))
+        retry_open(|| options.open(path))
     }
 
     fn open(&self, path: &Path) -> io::Result<fs::File> {
-        patiently(|| fs::File::options().read(true).write(true).open(path))
+        retry_open(|| fs::File::options().read(true).write(true).open(path))
     }
 
     #[cfg(target_os = "linux")]
@@ -147,8 +153,9 @@ impl Disk for RealDisk {
         use std::os::unix::fs::OpenOptionsExt;
         let mut options = fs::File::options();
         options.write(true).custom_flags(libc::O_DIRECT);
-        let opened = patiently(|| options.open(path));
-        // It was opened just now without the flag: what is refused is the flag.
+        let opened = retry_open(|| options.open(path));
+        // The file was just opened without `O_DIRECT`, so a failure means that the flag is
+        // unsupported.
         opened.ok()
     }
 
@@ -161,14 +168,15 @@ impl Disk for RealDisk {
     }
 
     fn make_dir(&self, path: &Path) -> io::Result<()> {
-        // The log has all values, and the hashes of passwords.
+        // Restrict access to the owner, because the log contains all values and the password
+        // hashes.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in patiently(|| fs::read_dir(dir))? {
-            // Our names are text.
+        for entry in retry_open(|| fs::read_dir(dir))? {
+            // Skip names that are not UTF-8. We never create any.
             names.extend(entry?.file_name().into_string());
         }
         names.sort();
@@ -176,13 +184,13 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        patiently(|| fs::File::open(dir))?.sync_all()
+        retry_open(|| fs::File::open(dir))?.sync_all()
     }
 
     fn lock(&self, path: &Path) -> io::Result<fs::File> {
         let mut options = fs::File::options();
         options.write(true).create(true).truncate(false);
-        let file = patiently(|| options.open(path))?;
+        let file = retry_open(|| options.open(path))?;
         match file.try_lock() {
             Ok(()) => Ok(file),
             Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
@@ -218,17 +226,18 @@ impl File for fs::File {
     }
 }
 
-/// The error for something that could not be done to a file: `cannot read FILE: ...`.
+/// Returns a function that wraps an I/O error with context, such as `cannot read FILE: ...`.
 pub(super) fn failed(what: &str, path: &Path) -> impl FnOnce(io::Error) -> Error {
     let tried = format!("cannot {what} {}", path.display());
     move |cause| Error::Io(tried, cause)
 }
 
-/// The error for a file that could not grow by `needed` bytes.
-pub(super) fn no_room(path: &Path, needed: u64) -> impl FnOnce(io::Error) -> Error {
+/// Returns a function that wraps the error from growing a file by `needed` bytes. Out-of-space
+/// errors become `Error::DiskFull`.
+pub(super) fn write_failed(path: &Path, needed: u64) -> impl FnOnce(io::Error) -> Error {
     move |cause| match cause.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => {
-            Error::Full(Full { file: path.to_owned(), needed, cause })
+            Error::DiskFull(DiskFull { file: path.to_owned(), needed, cause })
         }
         _ => Error::Io(format!("cannot write {}", path.display()), cause),
     }
@@ -240,16 +249,16 @@ mod tests {
     use std::cell::Cell;
 
     #[test]
-    fn a_want_of_descriptors_is_waited_out() {
+    fn open_retries_while_descriptors_are_exhausted() {
         for exhausted in [libc::EMFILE, libc::ENFILE] {
             let tries = Cell::new(0);
-            let opened = patiently(|| {
+            let opened = retry_open(|| {
                 tries.set(tries.get() + 1);
                 if tries.get() < 3 { Err(io::Error::from_raw_os_error(exhausted)) } else { Ok(7) }
             });
             assert_eq!((opened.ok(), tries.get()), (Some(7), 3));
         }
-        let refused = patiently(|| Err::<(), _>(io::ErrorKind::NotFound.into()));
+        let refused = retry_open(|| Err::<(), _>(io::ErrorKind::NotFound.into()));
         assert_eq!(refused.map_err(|error| error.kind()), Err(io::ErrorKind::NotFound));
     }
 }

@@ -1,11 +1,11 @@
-//! A disk in memory that does what disks do at the worst moment, under a seed.
+//! An in-memory disk with seeded fault injection.
 //!
-//! It keeps two states: what reads see, and what would be there after a power cut. Between them lie
-//! the writes and names that were not synced. [`FaultyDisk::cut_power`] lets chance decide about
-//! each of them: every block of 512 bytes becomes any of the versions it has had since its last
-//! sync, or is torn between two of them at any byte; every name is changed or not.
+//! The disk tracks two states: the one visible to reads, and the durable one. They differ by the
+//! unsynced writes and directory changes, which [`FaultyDisk::cut_power`] resolves at random. Each
+//! 512-byte block takes any version that it has had since its last sync, or is torn between two
+//! versions at any byte. Each directory change is applied or lost.
 //!
-//! Clones are the same disk: a test keeps one and hands the other over.
+//! Clones share one disk, so a test can keep a handle to the disk that it passes in.
 
 use super::disk::{self, Disk, File};
 use rand_chacha::ChaCha8Rng;
@@ -16,51 +16,51 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-/// What a power cut leaves whole or tears, but does not mix with its neighbours.
+/// The size of the blocks that a power loss affects independently, in bytes.
 const BLOCK: usize = 512;
 
-/// A disk in memory.
+/// An in-memory disk.
 #[derive(Clone)]
 pub(crate) struct FaultyDisk {
     state: Rc<RefCell<State>>,
 }
 
 struct State {
-    dice: ChaCha8Rng,
-    nodes: BTreeMap<u64, Node>,
-    /// Names as they are seen.
+    rng: ChaCha8Rng,
+    nodes: BTreeMap<u64, Inode>,
+    /// The directory entries visible to reads.
     names: BTreeMap<PathBuf, u64>,
-    /// Names as they would be after a power cut.
-    safe_names: BTreeMap<PathBuf, u64>,
-    /// Changes between the two, in order.
-    renamings: Vec<Renaming>,
+    /// The durable directory entries.
+    durable_names: BTreeMap<PathBuf, u64>,
+    /// The unsynced directory changes, in order.
+    dir_changes: Vec<DirChange>,
     dirs: BTreeSet<PathBuf>,
     locks: BTreeMap<PathBuf, Rc<Cell<bool>>>,
     next_node: u64,
-    /// How many bytes all files may have together.
+    /// The limit on the total size of all files, in bytes.
     capacity: u64,
-    /// How many more operations succeed.
-    fuse: Option<u64>,
-    /// How many more syncs succeed.
-    sync_fuse: Option<u64>,
+    /// The number of mutating operations left before all of them fail.
+    operations_left: Option<u64>,
+    /// The number of syncs left before one fails.
+    syncs_left: Option<u64>,
     operations: u64,
     syncs: u64,
-    /// Whether blocks are too small for it.
-    refuses_blocks: bool,
-    /// Files that were opened before the power was cut are dead.
-    life: u64,
+    /// Whether direct writes are rejected, as on a disk with larger blocks.
+    rejects_direct_io: bool,
+    /// A counter incremented by each crash. Files opened before a crash are invalid.
+    epoch: u64,
 }
 
 #[derive(Default)]
-struct Node {
-    seen: Vec<u8>,
-    /// Bytes as they would be after a power cut, but for `pending`.
-    safe: Vec<u8>,
+struct Inode {
+    visible: Vec<u8>,
+    /// The durable contents, which exclude the writes in `pending`.
+    durable: Vec<u8>,
     pending: Vec<(usize, Vec<u8>)>,
 }
 
 #[derive(Clone)]
-struct Renaming {
+struct DirChange {
     dir: PathBuf,
     gone: Option<PathBuf>,
     made: Option<(PathBuf, u64)>,
@@ -70,8 +70,8 @@ struct Renaming {
 pub(crate) struct FaultyFile {
     disk: FaultyDisk,
     node: u64,
-    life: u64,
-    /// Opened for whole blocks.
+    epoch: u64,
+    /// Whether the file was opened for direct I/O.
     direct: bool,
 }
 
@@ -85,113 +85,116 @@ impl Drop for FaultyLock {
 }
 
 impl FaultyDisk {
-    /// An empty disk, whose chances come from `seed`.
+    /// Creates an empty disk whose faults are determined by `seed`.
     pub(crate) fn new(seed: u64) -> FaultyDisk {
         let state = State {
-            dice: ChaCha8Rng::seed_from_u64(seed),
+            rng: ChaCha8Rng::seed_from_u64(seed),
             nodes: BTreeMap::new(),
             names: BTreeMap::new(),
-            safe_names: BTreeMap::new(),
-            renamings: Vec::new(),
+            durable_names: BTreeMap::new(),
+            dir_changes: Vec::new(),
             dirs: BTreeSet::new(),
             locks: BTreeMap::new(),
             next_node: 0,
             capacity: u64::MAX,
-            fuse: None,
-            sync_fuse: None,
+            operations_left: None,
+            syncs_left: None,
             operations: 0,
             syncs: 0,
-            refuses_blocks: false,
-            life: 0,
+            rejects_direct_io: false,
+            epoch: 0,
         };
         FaultyDisk { state: Rc::new(RefCell::new(state)) }
     }
 
-    /// Cuts the power and gives it back: what was not synced is there, gone or torn. Open files
-    /// are dead, locks are free, fuses and limits are as on a new disk.
+    /// Simulates a power loss, in which each unsynced write is kept, lost or torn. Invalidates open
+    /// files, releases locks, and clears injected failures and the capacity limit.
     pub(crate) fn cut_power(&self) {
         self.state.borrow_mut().cut_power();
     }
 
-    /// The process dies, the machine does not: open files are dead, locks are free, nothing else
-    /// is lost.
+    /// Simulates a process crash. Invalidates open files, releases locks and clears injected
+    /// failures, but loses no data.
     pub(crate) fn kill(&self) {
         let mut state = self.state.borrow_mut();
-        state.life += 1;
+        state.epoch += 1;
         state.locks.clear();
-        (state.fuse, state.sync_fuse) = (None, None);
+        (state.operations_left, state.syncs_left) = (None, None);
     }
 
-    /// All files together may have `bytes` bytes from now on.
+    /// Limits the total size of all files to `bytes`.
     pub(crate) fn limit(&self, bytes: u64) {
         self.state.borrow_mut().capacity = bytes;
     }
 
-    /// How many bytes all files have.
+    /// Returns the total size of all files, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.state.borrow().used()
     }
 
-    /// Every operation that changes something fails after `operations` more.
-    pub(crate) fn fuse(&self, operations: u64) {
-        self.state.borrow_mut().fuse = Some(operations);
+    /// Lets `operations` more mutating operations succeed, and fails all later ones.
+    pub(crate) fn fail_after(&self, operations: u64) {
+        self.state.borrow_mut().operations_left = Some(operations);
     }
 
-    /// Files opened for whole blocks refuse them from now on.
-    pub(crate) fn refuse_blocks(&self) {
-        self.state.borrow_mut().refuses_blocks = true;
+    /// Makes all further direct writes fail.
+    pub(crate) fn reject_direct_io(&self) {
+        self.state.borrow_mut().rejects_direct_io = true;
     }
 
-    /// Takes the fuses out.
-    pub(crate) fn unfuse(&self) {
+    /// Clears all injected operation and sync failures.
+    pub(crate) fn clear_failures(&self) {
         let mut state = self.state.borrow_mut();
-        (state.fuse, state.sync_fuse) = (None, None);
+        (state.operations_left, state.syncs_left) = (None, None);
     }
 
-    /// The sync after `syncs` more fails, and what it should have written is never written though
-    /// it can be read: what Linux does. Those after it succeed.
+    /// Lets `syncs` more syncs succeed, then fails one. As on Linux, that sync's data stays
+    /// readable but never becomes durable, and later syncs succeed.
     pub(crate) fn fail_sync(&self, syncs: u64) {
-        self.state.borrow_mut().sync_fuse = Some(syncs);
+        self.state.borrow_mut().syncs_left = Some(syncs);
     }
 
-    /// How many operations that change something there have been.
+    /// Returns the number of mutating operations so far.
     pub(crate) fn operations(&self) -> u64 {
         self.state.borrow().operations
     }
 
-    /// The bytes of a file as they are seen.
+    /// Returns a file's visible contents.
     pub(crate) fn bytes_of(&self, path: &Path) -> Option<Vec<u8>> {
         let state = self.state.borrow();
-        Some(state.nodes[state.names.get(path)?].seen.clone())
+        Some(state.nodes[state.names.get(path)?].visible.clone())
     }
 
-    /// Puts a file there, safely, whatever else goes on: for tests that damage one.
+    /// Durably replaces a file's contents, bypassing fault injection. Tests use this to corrupt
+    /// files.
     pub(crate) fn put(&self, path: &Path, bytes: &[u8]) {
         let mut state = self.state.borrow_mut();
         let node = state.new_node();
-        state
-            .nodes
-            .insert(node, Node { seen: bytes.to_vec(), safe: bytes.to_vec(), pending: Vec::new() });
+        state.nodes.insert(
+            node,
+            Inode { visible: bytes.to_vec(), durable: bytes.to_vec(), pending: Vec::new() },
+        );
         state.names.insert(path.to_owned(), node);
-        state.safe_names.insert(path.to_owned(), node);
+        state.durable_names.insert(path.to_owned(), node);
         if let Some(dir) = path.parent() {
             state.dirs.insert(dir.to_owned());
         }
     }
 
-    /// Flips a bit of a file, on the disk and in what is seen.
+    /// Flips one bit in both the visible and the durable contents of a file.
     pub(crate) fn flip(&self, path: &Path, bit: u64) {
         let mut bytes = self.bytes_of(path).expect("the file is there");
         bytes[(bit / 8) as usize] ^= 1 << (bit % 8);
         self.put(path, &bytes);
     }
 
-    /// All files, in order.
+    /// Returns the paths of all files, sorted.
     pub(crate) fn files(&self) -> Vec<PathBuf> {
         self.state.borrow().names.keys().cloned().collect()
     }
 
-    /// A disk of its own that holds the same files, all of it safe, with chances from `seed`.
+    /// Returns an independent disk, seeded with `seed`, on which this disk's visible contents are
+    /// durable.
     pub(crate) fn copy(&self, seed: u64) -> FaultyDisk {
         let copy = FaultyDisk::new(seed);
         for path in self.files() {
@@ -205,7 +208,7 @@ impl FaultyDisk {
 impl State {
     fn used(&self) -> u64 {
         let nodes: BTreeSet<u64> = self.names.values().copied().collect();
-        nodes.iter().map(|node| self.nodes[node].seen.len() as u64).sum()
+        nodes.iter().map(|node| self.nodes[node].visible.len() as u64).sum()
     }
 
     fn new_node(&mut self) -> u64 {
@@ -214,12 +217,12 @@ impl State {
     }
 
     fn chance(&mut self, of: usize) -> usize {
-        (self.dice.next_u64() % of as u64) as usize
+        (self.rng.next_u64() % of as u64) as usize
     }
 
-    /// Counts an operation that changes something, or fails it.
+    /// Counts a mutating operation, or fails it if a failure is due.
     fn operate(&mut self) -> io::Result<()> {
-        if let Some(left) = &mut self.fuse {
+        if let Some(left) = &mut self.operations_left {
             *left = left.checked_sub(1).ok_or_else(|| io::Error::other("the power is off"))?;
         }
         self.operations += 1;
@@ -227,47 +230,47 @@ impl State {
     }
 
     fn rename(&mut self, dir: PathBuf, gone: Option<PathBuf>, made: Option<(PathBuf, u64)>) {
-        let renaming = Renaming { dir, gone, made };
+        let renaming = DirChange { dir, gone, made };
         renaming.apply(&mut self.names);
-        self.renamings.push(renaming);
+        self.dir_changes.push(renaming);
     }
 
     fn cut_power(&mut self) {
-        for renaming in std::mem::take(&mut self.renamings) {
+        for renaming in std::mem::take(&mut self.dir_changes) {
             if self.chance(2) == 0 {
-                renaming.apply(&mut self.safe_names);
+                renaming.apply(&mut self.durable_names);
             }
         }
-        self.names = self.safe_names.clone();
+        self.names = self.durable_names.clone();
         let numbers: Vec<u64> = self.nodes.keys().copied().collect();
         for number in numbers {
             let mut node = self.nodes.remove(&number).unwrap_or_default();
             self.tear(&mut node);
             self.nodes.insert(number, node);
         }
-        self.life += 1;
+        self.epoch += 1;
         self.locks.clear();
-        (self.fuse, self.sync_fuse, self.capacity) = (None, None, u64::MAX);
+        (self.operations_left, self.syncs_left, self.capacity) = (None, None, u64::MAX);
     }
 
-    /// Decides what is left of a file.
-    fn tear(&mut self, node: &mut Node) {
-        let before = node.safe.len();
-        let after = node.seen.len().max(before);
+    /// Chooses at random which of a file's unsynced writes survive a power loss.
+    fn tear(&mut self, node: &mut Inode) {
+        let before = node.durable.len();
+        let after = node.visible.len().max(before);
         let pending = std::mem::take(&mut node.pending);
         if pending.is_empty() {
-            node.seen = node.safe.clone();
+            node.visible = node.durable.clone();
             return;
         }
-        // The versions that each block went through.
+        // Collect each block's versions since the last sync.
         let mut versions: BTreeMap<usize, Vec<Vec<u8>>> = BTreeMap::new();
         for (offset, bytes) in &pending {
             for block in offset / BLOCK..=(offset + bytes.len()).saturating_sub(1) / BLOCK {
                 let start = block * BLOCK;
                 let old = versions.entry(block).or_insert_with(|| {
                     let mut first = vec![0; BLOCK];
-                    let known = node.safe.len().saturating_sub(start).min(BLOCK);
-                    first[..known].copy_from_slice(&node.safe[start.min(before)..][..known]);
+                    let known = node.durable.len().saturating_sub(start).min(BLOCK);
+                    first[..known].copy_from_slice(&node.durable[start.min(before)..][..known]);
                     vec![first]
                 });
                 let mut new = old.last().cloned().unwrap_or_default();
@@ -277,7 +280,7 @@ impl State {
                 old.push(new);
             }
         }
-        node.safe.resize(after, 0);
+        node.durable.resize(after, 0);
         for (block, versions) in versions {
             let mut left = versions[self.chance(versions.len())].clone();
             if self.chance(4) == 0 {
@@ -287,18 +290,18 @@ impl State {
             }
             let start = block * BLOCK;
             let end = (start + BLOCK).min(after);
-            node.safe[start..end].copy_from_slice(&left[..end - start]);
+            node.durable[start..end].copy_from_slice(&left[..end - start]);
         }
-        // A new length is there or not, at any block.
+        // A file that grew may keep its new length, or end at any block in the new range.
         if after > before && self.chance(2) == 0 {
             let length = before + self.chance(after - before);
-            node.safe.truncate(length.next_multiple_of(BLOCK).clamp(before, after));
+            node.durable.truncate(length.next_multiple_of(BLOCK).clamp(before, after));
         }
-        node.seen = node.safe.clone();
+        node.visible = node.durable.clone();
     }
 }
 
-impl Renaming {
+impl DirChange {
     fn apply(&self, names: &mut BTreeMap<PathBuf, u64>) {
         if let Some(gone) = &self.gone {
             names.remove(gone);
@@ -321,15 +324,15 @@ impl Disk for FaultyDisk {
         let mut state = self.state.borrow_mut();
         state.operate()?;
         let node = state.new_node();
-        state.nodes.insert(node, Node::default());
+        state.nodes.insert(node, Inode::default());
         state.rename(dir_of(path), None, Some((path.to_owned(), node)));
-        Ok(FaultyFile { disk: self.clone(), node, life: state.life, direct: false })
+        Ok(FaultyFile { disk: self.clone(), node, epoch: state.epoch, direct: false })
     }
 
     fn open(&self, path: &Path) -> io::Result<FaultyFile> {
         let state = self.state.borrow();
         let node = *state.names.get(path).ok_or(io::ErrorKind::NotFound)?;
-        Ok(FaultyFile { disk: self.clone(), node, life: state.life, direct: false })
+        Ok(FaultyFile { disk: self.clone(), node, epoch: state.epoch, direct: false })
     }
 
     fn open_direct(&self, path: &Path) -> Option<FaultyFile> {
@@ -376,11 +379,11 @@ impl Disk for FaultyDisk {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state.borrow_mut();
         state.operate()?;
-        let (synced, left): (Vec<Renaming>, Vec<Renaming>) =
-            state.renamings.drain(..).partition(|renaming| renaming.dir == dir);
-        state.renamings = left;
+        let (synced, left): (Vec<DirChange>, Vec<DirChange>) =
+            state.dir_changes.drain(..).partition(|renaming| renaming.dir == dir);
+        state.dir_changes = left;
         for renaming in synced {
-            renaming.apply(&mut state.safe_names);
+            renaming.apply(&mut state.durable_names);
         }
         Ok(())
     }
@@ -397,7 +400,7 @@ impl Disk for FaultyDisk {
 
 impl FaultyFile {
     fn alive(&self, state: &State) -> io::Result<()> {
-        match self.life == state.life {
+        match self.epoch == state.epoch {
             true => Ok(()),
             false => Err(io::Error::other("the file was opened in an earlier life")),
         }
@@ -408,19 +411,19 @@ impl File for FaultyFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let state = self.disk.state.borrow();
         self.alive(&state)?;
-        let seen = &state.nodes[&self.node].seen;
+        let seen = &state.nodes[&self.node].visible;
         let from = seen.len().min(offset as usize);
         let length = buffer.len().min(seen.len() - from);
         buffer[..length].copy_from_slice(&seen[from..from + length]);
         Ok(length)
     }
 
-    /// A full disk takes as much as there is room for.
+    /// On a full disk, writes the prefix that fits and then fails.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut state = self.disk.state.borrow_mut();
         self.alive(&state)?;
         if self.direct {
-            if state.refuses_blocks {
+            if state.rejects_direct_io {
                 return Err(io::ErrorKind::InvalidInput.into());
             }
             for place in [bytes.as_ptr().addr(), bytes.len(), offset as usize] {
@@ -430,15 +433,15 @@ impl File for FaultyFile {
         state.operate()?;
         let left = state.capacity.saturating_sub(state.used());
         let node = state.nodes.entry(self.node).or_default();
-        let room = node.seen.len() + left as usize;
+        let room = node.visible.len() + left as usize;
         let offset = offset as usize;
         let taken = room.saturating_sub(offset).min(bytes.len());
         if taken > 0 {
             let end = offset + taken;
-            if node.seen.len() < end {
-                node.seen.resize(end, 0);
+            if node.visible.len() < end {
+                node.visible.resize(end, 0);
             }
-            node.seen[offset..end].copy_from_slice(&bytes[..taken]);
+            node.visible[offset..end].copy_from_slice(&bytes[..taken]);
             node.pending.push((offset, bytes[..taken].to_vec()));
         }
         if taken < bytes.len() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
@@ -449,9 +452,9 @@ impl File for FaultyFile {
         self.alive(&state)?;
         state.operate()?;
         state.syncs += 1;
-        let failed = match &mut state.sync_fuse {
+        let failed = match &mut state.syncs_left {
             Some(0) => {
-                state.sync_fuse = None;
+                state.syncs_left = None;
                 true
             }
             Some(left) => {
@@ -462,14 +465,14 @@ impl File for FaultyFile {
         };
         let node = state.nodes.entry(self.node).or_default();
         if failed {
-            // The pages count as written from now on, and are not.
+            // The pages are marked clean although they were never written.
             node.pending.clear();
             return Err(io::Error::other("input/output error"));
         }
         if !node.pending.is_empty() {
-            node.safe.resize(node.seen.len(), 0);
+            node.durable.resize(node.visible.len(), 0);
             for (offset, bytes) in node.pending.drain(..) {
-                node.safe[offset..offset + bytes.len()].copy_from_slice(&bytes);
+                node.durable[offset..offset + bytes.len()].copy_from_slice(&bytes);
             }
         }
         Ok(())
@@ -478,6 +481,6 @@ impl File for FaultyFile {
     fn length(&self) -> io::Result<u64> {
         let state = self.disk.state.borrow();
         self.alive(&state)?;
-        Ok(state.nodes[&self.node].seen.len() as u64)
+        Ok(state.nodes[&self.node].visible.len() as u64)
     }
 }

@@ -1,54 +1,54 @@
-//! Where everything that still counts lies in the log.
+//! The in-memory index of the log's records.
 //!
-//! One [`Place`] of twelve bytes for each entry. It answers two questions: what must be copied before
-//! a segment may go, and where a follower that fell behind finds its entries. What it does with a
-//! record is what recovery does with it: both end in the same few lines.
+//! The index stores a 12-byte [`RecordLocation`] per entry. It identifies the records to copy before a
+//! segment is dropped, and locates entries for lagging followers. Writing and recovery update it
+//! through the same code, so a record has the same effect in both.
 
 use super::record::{Kind, RECORD_HEADER, Record};
 use quorate_base::ids::PartitionId;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Where a record lies.
+/// A record's location in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct RecordLocation {
     pub(super) segment: u32,
     pub(super) offset: u32,
-    /// Its length, header included.
+    /// The record's length in bytes, including its header.
     pub(super) bytes: u32,
 }
 
-impl Place {
-    pub(super) fn of(record: &Record<'_>, segment: u32, offset: u32) -> Place {
-        Place { segment, offset, bytes: (RECORD_HEADER + record.payload.len()) as u32 }
+impl RecordLocation {
+    pub(super) fn of(record: &Record<'_>, segment: u32, offset: u32) -> RecordLocation {
+        RecordLocation { segment, offset, bytes: (RECORD_HEADER + record.payload.len()) as u32 }
     }
 }
 
-/// All groups of a node's log.
+/// The index of all groups in a node's log.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Index {
     groups: BTreeMap<PartitionId, Group>,
 }
 
-/// One group's part.
+/// The index of one group's records.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Group {
-    /// The last record of term and vote.
-    state: Option<Place>,
-    /// Entries up to this one are not needed.
+    /// The location of the latest term and vote.
+    state: Option<RecordLocation>,
+    /// The index up to which a snapshot covers the entries.
     covered: u64,
-    /// The record that said so.
-    mark: Option<Place>,
-    /// The index of the first of `entries`. It may be covered: an entry can be read for as long as
-    /// its segment stays.
+    /// The location of the record that set `covered`.
+    covered_record: Option<RecordLocation>,
+    /// The log index of the first element of `entries`. That entry may be covered, because entries
+    /// stay readable until their segment is dropped.
     first: u64,
-    /// The entries from `first` on, without a hole.
-    entries: VecDeque<Place>,
-    /// No later entry was copied forward, so later ones lie in the order of their indexes.
-    last_kept: u64,
-    /// Entries that do not adjoin those. There are some only while the log is being read: one that
-    /// was copied forward stands behind those that follow it. Where they lie a record alone says, so
-    /// they take room by their number and not by their indexes.
-    apart: BTreeMap<u64, Place>,
+    /// The locations of consecutive entries, starting at `first`.
+    entries: VecDeque<RecordLocation>,
+    /// The highest index that was copied forward. Entries above it are stored in index order.
+    last_copied: u64,
+    /// Entries that are not adjacent to `entries`. These exist only during recovery, because a
+    /// copied entry appears in the log after its successors. A map keeps memory proportional to the
+    /// number of entries, however far apart their indexes are.
+    detached: BTreeMap<u64, RecordLocation>,
 }
 
 impl Index {
@@ -60,9 +60,10 @@ impl Index {
         self.groups.iter().map(|(id, group)| (*id, group))
     }
 
-    /// Takes in a record that is about to be written at `place`. One that the log could not be read
-    /// with again is a broken invariant of the caller's, and must not reach the disk.
-    pub(super) fn admit(&mut self, record: &Record<'_>, place: Place) {
+    /// Indexes a record that is about to be written at `place`. Panics if an entry is already
+    /// covered or would leave a gap. That is a bug in the caller, and writing the entry would make
+    /// the log unrecoverable.
+    pub(super) fn admit(&mut self, record: &Record<'_>, place: RecordLocation) {
         let group = self.groups.entry(record.group).or_default();
         let (index, covered, next) = (record.index, group.covered, group.next());
         assert!(
@@ -73,36 +74,40 @@ impl Index {
         group.apply(record, place);
     }
 
-    /// Takes in a record that was read at `place`.
-    pub(super) fn apply(&mut self, record: &Record<'_>, place: Place) {
+    /// Indexes a record that recovery read at `place`.
+    pub(super) fn apply(&mut self, record: &Record<'_>, place: RecordLocation) {
         self.groups.entry(record.group).or_default().apply(record, place);
     }
 
-    /// The log has been read whole, and no group has a [`Group::hole`]: what is there now is all
-    /// there is.
-    pub(super) fn settle(&mut self) {
+    /// Completes the index after recovery has read the whole log. No group may have a
+    /// [`Group::hole`].
+    pub(super) fn finish_recovery(&mut self) {
         self.groups.values_mut().for_each(Group::join);
     }
 
-    /// All places in this segment that still count, in no particular order.
-    pub(super) fn needed_in(&self, segment: u32) -> impl Iterator<Item = (PartitionId, Place)> {
+    /// Returns the locations of all live records in `segment`, in no particular order.
+    pub(super) fn needed_in(
+        &self,
+        segment: u32,
+    ) -> impl Iterator<Item = (PartitionId, RecordLocation)> {
         self.groups().flat_map(move |(id, group)| {
             let entries = group.needed().take_while(move |(index, place)| {
-                *index <= group.last_kept || place.segment <= segment
+                *index <= group.last_copied || place.segment <= segment
             });
             let entries = entries.map(|(_, place)| place);
-            let places = group.state.into_iter().chain(group.mark).chain(entries);
+            let places = group.state.into_iter().chain(group.covered_record).chain(entries);
             places.filter(move |place| place.segment == segment).map(move |place| (id, place))
         })
     }
 
-    /// Forgets the entries of a segment that is dropped. None of them is needed.
+    /// Removes the entries of a dropped segment, all of which must be covered.
     pub(super) fn forget(&mut self, segment: u32) {
         for group in self.groups.values_mut() {
             let covered = group.covered_entries();
             let gone = group.entries.iter().take(covered).zip(group.first..);
-            let gone = gone
-                .take_while(|(place, index)| *index <= group.last_kept || place.segment <= segment);
+            let gone = gone.take_while(|(place, index)| {
+                *index <= group.last_copied || place.segment <= segment
+            });
             let last = gone.filter(|(place, _)| place.segment <= segment).last();
             let count = last.map_or(0, |(_, index)| index + 1 - group.first);
             group.forget_first(count as usize);
@@ -111,14 +116,14 @@ impl Index {
 }
 
 impl Group {
-    /// The entries that are not covered, and where they are.
-    pub(super) fn needed(&self) -> impl Iterator<Item = (u64, Place)> {
+    /// Returns the index and location of each entry that is not covered.
+    pub(super) fn needed(&self) -> impl Iterator<Item = (u64, RecordLocation)> {
         let covered = self.covered_entries();
         let first = self.first + covered as u64;
         (first..).zip(self.entries.range(covered..).copied())
     }
 
-    /// Whether the entries that are not covered take more than so many bytes.
+    /// Returns whether the entries that are not covered total more than `bytes` bytes.
     pub(super) fn needs_more_than(&self, bytes: u64) -> bool {
         let mut sum = 0;
         self.needed().any(|(_, place)| {
@@ -127,16 +132,16 @@ impl Group {
         })
     }
 
-    /// Term and vote.
-    pub(super) fn state(&self) -> Option<Place> {
+    /// Returns the location of the latest term and vote.
+    pub(super) fn state(&self) -> Option<RecordLocation> {
         self.state
     }
 
-    /// The first entry that should be there and is not.
+    /// Returns the first missing index between the covered index and the last entry, if any.
     pub(super) fn hole(&self) -> Option<u64> {
         let mut expected = self.covered + 1;
         let joined = self.first..self.first + self.entries.len() as u64;
-        let mut apart = self.apart.range(expected..).map(|(index, _)| *index).peekable();
+        let mut apart = self.detached.range(expected..).map(|(index, _)| *index).peekable();
         loop {
             if joined.contains(&expected) {
                 expected = joined.end;
@@ -149,13 +154,13 @@ impl Group {
         }
     }
 
-    /// Joins what is apart, and forgets what cannot be reached from the last entry: covered ones.
-    /// The end of reading.
+    /// Merges `detached` into `entries` at the end of recovery. Entries that are not contiguous with
+    /// the last one are covered, and are discarded.
     fn join(&mut self) {
-        if self.apart.is_empty() {
+        if self.detached.is_empty() {
             return;
         }
-        let mut all = std::mem::take(&mut self.apart);
+        let mut all = std::mem::take(&mut self.detached);
         all.extend((self.first..).zip(std::mem::take(&mut self.entries)));
         while let Some((index, place)) = all.pop_last()
             && (self.entries.is_empty() || index + 1 == self.first)
@@ -170,9 +175,9 @@ impl Group {
         self.first += count as u64;
     }
 
-    /// The index of the entry that comes next.
+    /// Returns the index of the next entry to append.
     pub(super) fn next(&self) -> u64 {
-        let apart = self.apart.last_key_value().map(|(index, _)| index + 1);
+        let apart = self.detached.last_key_value().map(|(index, _)| index + 1);
         match (self.entries.len(), apart) {
             (0, apart) => apart.unwrap_or(self.covered + 1),
             (joined, apart) => (self.first + joined as u64).max(apart.unwrap_or(0)),
@@ -183,24 +188,24 @@ impl Group {
         self.covered
     }
 
-    /// The index of the first entry that can be read.
+    /// Returns the index of the first readable entry.
     #[cfg(test)]
     pub(super) fn first(&self) -> u64 {
         if self.entries.is_empty() { self.next() } else { self.first }
     }
 
-    /// Where the entry at `index` is.
-    pub(super) fn entry(&self, index: u64) -> Option<Place> {
+    /// Returns the location of the entry at `index`.
+    pub(super) fn entry(&self, index: u64) -> Option<RecordLocation> {
         let n = index.checked_sub(self.first)?;
         self.entries.get(usize::try_from(n).ok()?).copied()
     }
 
-    /// How many of `entries` are covered.
+    /// Returns the number of covered entries in `entries`.
     fn covered_entries(&self) -> usize {
         ((self.covered + 1).saturating_sub(self.first) as usize).min(self.entries.len())
     }
 
-    fn apply(&mut self, record: &Record<'_>, place: Place) {
+    fn apply(&mut self, record: &Record<'_>, place: RecordLocation) {
         let index = record.index;
         match record.kind {
             Kind::Entry => {
@@ -208,7 +213,7 @@ impl Group {
                 self.put(index, place);
             }
             Kind::Kept => {
-                self.last_kept = self.last_kept.max(index);
+                self.last_copied = self.last_copied.max(index);
                 self.put(index, place);
             }
             Kind::State => self.state = Some(place),
@@ -216,12 +221,12 @@ impl Group {
                 if index >= self.next() {
                     self.clear();
                 }
-                (self.covered, self.mark) = (index, Some(place));
+                (self.covered, self.covered_record) = (index, Some(place));
             }
             Kind::Covered => {}
             Kind::Reset => {
                 self.clear();
-                (self.covered, self.mark) = (index, Some(place));
+                (self.covered, self.covered_record) = (index, Some(place));
             }
         }
     }
@@ -230,16 +235,16 @@ impl Group {
     fn truncate(&mut self, index: u64) {
         let keep = index.saturating_sub(self.first).min(self.entries.len() as u64);
         self.entries.truncate(keep as usize);
-        self.apart.split_off(&index);
+        self.detached.split_off(&index);
     }
 
     fn clear(&mut self) {
         self.entries.clear();
-        self.apart.clear();
+        self.detached.clear();
     }
 
-    fn put(&mut self, index: u64, place: Place) {
-        self.apart.remove(&index);
+    fn put(&mut self, index: u64, place: RecordLocation) {
+        self.detached.remove(&index);
         if self.entries.is_empty() {
             self.first = index;
         }
@@ -252,21 +257,21 @@ impl Group {
             self.entries.push_front(place);
             self.first = index;
         } else {
-            self.apart.insert(index, place);
+            self.detached.insert(index, place);
         }
-        self.adjoin();
+        self.merge_adjacent();
     }
 
-    /// Joins what adjoins by now.
-    fn adjoin(&mut self) {
-        if self.apart.is_empty() {
+    /// Moves entries from `detached` into `entries` if they have become adjacent.
+    fn merge_adjacent(&mut self) {
+        if self.detached.is_empty() {
             return;
         }
-        while let Some(place) = self.apart.remove(&(self.first + self.entries.len() as u64)) {
+        while let Some(place) = self.detached.remove(&(self.first + self.entries.len() as u64)) {
             self.entries.push_back(place);
         }
         while let Some(before) = self.first.checked_sub(1)
-            && let Some(place) = self.apart.remove(&before)
+            && let Some(place) = self.detached.remove(&before)
         {
             self.entries.push_front(place);
             self.first = before;
@@ -283,11 +288,11 @@ mod tests {
         Record { kind, group: PartitionId(0), index, payload: &[], at: 0 }
     }
 
-    /// A group of which these records were read, each at a place of its own.
+    /// Builds a group by replaying `records`. Each record's offset is its position in the list.
     fn read(records: &[(Kind, u64)]) -> Group {
         let mut group = Group::default();
         for (at, (kind, index)) in records.iter().enumerate() {
-            let place = Place { segment: 1, offset: at as u32, bytes: 0 };
+            let place = RecordLocation { segment: 1, offset: at as u32, bytes: 0 };
             group.apply(&record(*kind, *index), place);
         }
         group
@@ -298,14 +303,14 @@ mod tests {
     }
 
     #[test]
-    fn entries_copied_forward_come_before_those_that_stand_before_them() {
+    fn copied_entries_are_ordered_by_index() {
         use Kind::{Covered, Entry, Kept};
         let mut group = read(&[(Entry, 4), (Entry, 5), (Kept, 1), (Kept, 2), (Kept, 3)]);
-        assert_eq!((group.hole(), group.apart.len()), (None, 0));
+        assert_eq!((group.hole(), group.detached.len()), (None, 0));
         group.join();
         assert_eq!(needed(&group), [(1, 2), (2, 3), (3, 4), (4, 0), (5, 1)]);
 
-        // The entries between were covered, and their segments are gone.
+        // The entries in the gap were covered, and their segments have been dropped.
         let records = [(Kept, 1), (Kept, 2), (Entry, 9), (Covered, 7), (Kept, 8)];
         let mut group = read(&records);
         assert_eq!((group.hole(), group.next()), (None, 10));
@@ -315,21 +320,21 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_are_missing_are_named() {
+    fn hole_returns_first_missing_index() {
         use Kind::{Covered, Entry, Kept};
         assert_eq!(read(&[(Entry, 2)]).hole(), Some(1));
         assert_eq!(read(&[(Entry, 1), (Entry, 3)]).hole(), Some(2));
         assert_eq!(read(&[(Entry, 4), (Kept, 1), (Kept, 2)]).hole(), Some(3));
         assert_eq!(read(&[(Entry, 1), (Entry, 5), (Covered, 3)]).hole(), Some(4));
         assert_eq!(read(&[(Entry, 1), (Entry, 5), (Covered, 4)]).hole(), None);
-        // What was there is overwritten from its place on.
+        // A new entry truncates all entries at or above its index.
         assert_eq!(read(&[(Entry, 1), (Entry, 5), (Entry, 2)]).hole(), None);
         assert_eq!(read(&[(Entry, 1), (Entry, 5), (Entry, 2)]).next(), 3);
     }
 
-    /// A checksum vouches for a record, but not for its sense.
+    /// A valid checksum does not imply a valid index.
     #[test]
-    fn an_index_beyond_all_logs_is_no_record() {
+    fn record_with_oversized_index_is_rejected() {
         for (index, is_one) in [(INDEX_MAX, true), (INDEX_MAX + 1, false), (u64::MAX, false)] {
             let mut records = Records::default();
             records.covered(PartitionId(0), index);
@@ -337,20 +342,20 @@ mod tests {
             assert_eq!(read.is_some(), is_one, "{index}");
             let Some(read) = read else { continue };
             let mut group = Group::default();
-            group.apply(&read, Place::of(&read, 1, 0));
+            group.apply(&read, RecordLocation::of(&read, 1, 0));
             assert_eq!((group.hole(), group.next()), (None, index + 1));
         }
     }
 
     #[test]
-    fn an_index_takes_no_room() {
+    fn gap_between_indexes_uses_no_memory() {
         for kind in [Kind::Entry, Kind::Kept] {
             let far = read(&[(Kind::Entry, 1), (kind, 1 << 20)]);
             assert_eq!(far.hole(), Some(2));
-            assert!(far.entries.capacity() + far.apart.len() < 100, "{kind:?}");
+            assert!(far.entries.capacity() + far.detached.len() < 100, "{kind:?}");
             let back = read(&[(Kind::Entry, 1 << 20), (Kind::Kept, 1)]);
             assert_eq!(back.hole(), Some(2));
-            assert!(back.entries.capacity() + back.apart.len() < 100, "{kind:?}");
+            assert!(back.entries.capacity() + back.detached.len() < 100, "{kind:?}");
         }
     }
 }

@@ -1,30 +1,63 @@
-//! What a node keeps on disk: one log for all its consensus groups, snapshots, an identity.
+//! A node's durable storage: one write-ahead log shared by all its raft groups, snapshots, and an
+//! identity file.
+//!
+//! **Data that was synced before a power loss survives it, and recovery distinguishes an unfinished
+//! write from corruption.** On corruption the node refuses to start, and reports the file and byte
+//! offset. That is safer than serving without acknowledged writes, and other replicas have the
+//! data.
 //!
 //! ```text
-//! DIR/lock               held while a process uses the directory
-//! DIR/identity           whose directory this is, in readable text
-//! DIR/synced             how far the log was synced last
-//! DIR/log/0000000007.log segments of the log, in order of their numbers
-//! DIR/reserve            room for a start on a full disk
-//! DIR/snapshots/...      a partition up to an index, one file each
+//! DIR/lock                locked while a process uses the directory
+//! DIR/identity            the owner and node state, as readable text
+//! DIR/synced              the sync marker: the log position of the last sync
+//! DIR/log/0000000007.log  log segments, numbered consecutively
+//! DIR/reserve             space reserved for starting on a full disk
+//! DIR/snapshots/...       one file per partition snapshot
 //! ```
 //!
-//! The promise is one sentence: **what was synced before a power cut is there after it, and what is
-//! not there is told apart from what was damaged.** A node that finds damage refuses to start with
-//! the file and the byte named: serving less than was acknowledged would be worse, and its peers
-//! have copies.
+//! # Terms
 //!
-//! All of it is plain synchronous code over the [`Disk`] trait. The real disk is
-//! [`disk::RealDisk`]; tests run the same code on a disk in memory that loses, tears and flips
-//! under a seed. What the bytes of a record or a snapshot mean is for `store` and `partition` to know.
+//! - A *record* is one item written by a group: an entry, a term and vote, or a snapshot's index.
+//! - A *batch* is a checksummed sequence of records, which is recovered entirely or not at all.
+//! - A *segment* is a preallocated file of batches.
+//! - An entry is *covered* once a durable snapshot includes it. A record that recovery still needs
+//!   is *live*.
+//!
+//! # Example
+//!
+//! Partition 1 appends entry 5 while partition 2 appends entry 9. The caller puts both into
+//! [`Records`], then calls [`SegmentLog::write`] and [`SegmentLog::sync`]. Both entries become
+//! durable with one write and one sync.
+//!
+//! If the power fails during that write, [`SegmentLog::open`] finds an incomplete batch with no
+//! evidence of a sync. It discards the batch and reports a [`Torn`] tail. If a later batch or the
+//! sync marker shows that the batch had been synced, the damage is corruption and opening fails.
+//!
+//! Later, each partition writes a snapshot and logs [`Records::covered`]. [`SegmentLog::collect`]
+//! can then drop the old segment.
+//!
+//! # Modules
+//!
+//! | Modules | Purpose |
+//! | --- | --- |
+//! | `log`, `index` | Appending, reading and garbage collection |
+//! | `record`, `segment`, `aligned_buffer` | The on-disk format and block alignment |
+//! | `recovery`, `synced` | Replay and corruption detection |
+//! | `snapshot` | Snapshot files |
+//! | `directory`, `reserve`, `private` | The data directory and its small files |
+//! | `disk` | The file system interface |
+//!
+//! The code is synchronous and runs on the [`Disk`] trait. Nodes use [`disk::RealDisk`]; tests use
+//! a seeded in-memory disk that loses, tears and corrupts writes. Record and snapshot payloads are
+//! opaque here; `store` and `partition` define them.
 
 #![forbid(unsafe_code)]
 
+mod aligned_buffer;
 pub mod directory;
 pub mod disk;
 #[cfg(test)]
 mod faulty;
-mod frame;
 mod index;
 pub mod log;
 pub mod private;

@@ -1,37 +1,40 @@
-//! The durable log of a node: one file to append to and one sync for all its groups.
+//! A node's write-ahead log, in which all raft groups share one active file and one sync.
 //!
-//! Every write is waited for until [`SegmentLog::sync`] returns, so the log is built around it:
-//! - All that has arrived is **one batch and one sync** (group commit).
-//! - A segment is **preallocated with zeros**, a step at a time, and dropped segments are used
-//!   again. A sync then finds nothing to write but the data: no new length, no new extents.
-//! - Where each batch is synced it goes **past the page cache** (`O_DIRECT`), in whole blocks
-//!   (`frame`): a sync then only has to empty the disk's own cache. A log is read again only after
-//!   a crash or for a follower that lags, so it is of little use in memory.
-//! - Room is made *before* a batch is written. A full disk is met there, with nothing half done:
-//!   [`Error::Full`] leaves the log as it was.
+//! Every write waits for [`SegmentLog::sync`], so the design minimises the cost of a sync:
 //!
-//! [`SegmentLog::collect`] drops the oldest segment once nothing in it counts. A group that wrote
-//! little a long time ago would pin it for ever, so the few records that still count are copied to
-//! the log's end. Where there are many, the segment stays until the log is too long. Then each group
-//! takes the cheaper way: its records are copied forward too if its log is short beside its
-//! snapshot, else the caller is told that a snapshot of it is due.
+//! - **Group commit.** All pending records form one batch and share one sync.
+//! - **Preallocation.** Segments are filled with zeros in steps, and dropped segments are reused. A
+//!   sync then flushes only data, with no change of length or extents.
+//! - **Direct I/O.** If every batch is synced, it is written in whole blocks with `O_DIRECT` (see
+//!   `frame`), so a sync only flushes the disk's cache. The page cache would help little, because
+//!   the log is read only on restart or for a lagging follower.
+//! - **Space first.** Space is allocated before a batch is written, so [`Error::DiskFull`] never leaves
+//!   a partial batch.
 //!
-//! A dropped segment only changes its name: giving a large file's
-//! blocks back takes the file system longer than ten syncs, so that is left to a thread that has
-//! time ([`remove_dropped`]).
+//! # Garbage collection
 //!
-//! How it is read again is in `recovery`, the bytes are in `segment` and `record`.
+//! [`SegmentLog::collect`] drops the oldest segment once it has no live records. An idle group
+//! would pin a segment forever, so a few live records are copied to the end of the log.
+//!
+//! A segment with many live records stays until the log is too long. Each group then takes the
+//! cheaper option. If its log is small relative to its snapshot, its records are copied too.
+//! Otherwise the caller is asked to snapshot it.
+//!
+//! Dropping a segment only renames it. Freeing a large file takes longer than ten syncs, so another
+//! thread does that ([`remove_dropped`]).
+//!
+//! See `recovery` for replay, and `segment` and `record` for the format.
 
+use super::aligned_buffer::AlignedBuffer;
 use super::directory::Identity;
-use super::disk::{BLOCK, Disk, File, RealDisk, failed, no_room};
-use super::frame::Frame;
-use super::index::{Index, Place};
+use super::disk::{BLOCK, Disk, File, RealDisk, failed, write_failed};
+use super::index::{Index, RecordLocation};
 use super::record::{self, Kind, RECORD_HEADER, Records};
 use super::recovery::{self, Recovered, Segment, corrupt};
 use super::segment::{
-    self, BATCH_BYTES_MAX, BATCH_BYTES_WANTED, BATCH_HEADER, Batch, END, FIRST_BATCH, Header,
+    self, BATCH_BYTES_MAX, BATCH_BYTES_TARGET, BATCH_HEADER, Batch, END, FIRST_BATCH, Header,
 };
-use super::synced::{SyncedFile, SyncedTo};
+use super::synced::{SyncMarker, SyncedTo};
 use bytes::Bytes;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::PartitionId;
@@ -39,32 +42,34 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// How a log is kept.
+/// A log's settings.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Whose log it is: another's is refused.
+    /// The expected owner. A log that belongs to another node is rejected.
     pub owner: Identity,
-    /// When a segment is full. One batch that is larger gets a larger segment.
+    /// The size at which a segment is full, in bytes. A single larger batch gets an oversized
+    /// segment.
     pub segment_bytes: u64,
-    /// By how much a segment is preallocated at a time.
+    /// The number of bytes preallocated at a time.
     pub step_bytes: u64,
-    /// How many bytes of segments are kept though nothing needs them, for followers that fell
-    /// behind. (The files' lengths, not what was written to them: restarts leave short segments.)
+    /// The total size of segments to retain for lagging followers, even without live records. This
+    /// counts file lengths rather than written bytes, because restarts leave mostly empty segments.
     pub retain_bytes: u64,
-    /// A log of more bytes is too long, unless its snapshots are large ([`SegmentLog::is_long`]).
+    /// The written size in bytes above which the log is too long. Large snapshots raise the limit
+    /// ([`SegmentLog::is_long`]).
     pub long_bytes: u64,
-    /// Whether batches go past the page cache, where the file system has a way: cheaper where each
-    /// is synced, dearer where many are written between two syncs.
+    /// Whether to use direct I/O where supported. It is faster if every batch is synced, and slower
+    /// if many batches share a sync.
     pub direct: bool,
-    /// The newest segment that was written to, by what is remembered elsewhere; 0 if none was. A log
-    /// that has lost it is refused.
+    /// The newest segment known to have been written, as recorded outside the log, or 0. A log that
+    /// lacks this segment is rejected.
     pub newest: u32,
-    /// Where it is noted how far the log is synced, if anywhere: outside its folder.
+    /// The path of the sync marker, if any. It must be outside the log's directory.
     pub synced: Option<PathBuf>,
 }
 
 impl Options {
-    /// What suits most machines: segments of 64 MiB, of which the last three are kept.
+    /// Returns the default settings: 64 MiB segments, of which the last three are retained.
     pub fn new(owner: Identity) -> Options {
         let segment_bytes = 64 << 20;
         let retain_bytes = 3 * segment_bytes;
@@ -82,111 +87,118 @@ impl Options {
     }
 }
 
-/// What a log takes and has done.
+/// A log's disk usage and activity counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// How many segments there are.
+    /// The number of segments.
     pub segments: usize,
-    /// Bytes of all their files.
+    /// The total length of the segment files, in bytes.
     pub bytes: u64,
-    /// Bytes in them that were ever written to: batches, needed or not.
+    /// The bytes written to the current set of segments, whether live or not.
     pub written: u64,
-    /// Syncs since the log was opened, of data and of names.
+    /// The number of file and directory syncs since the log was opened.
     pub syncs: u64,
     /// Batches written since the log was opened.
     pub batches: u64,
     /// Bytes of batches written since the log was opened.
     pub appended: u64,
-    /// Bytes of zeros written to preallocate.
+    /// Bytes of zeros written for preallocation.
     pub preallocated: u64,
-    /// Bytes of records copied forward.
+    /// Bytes of live records copied to the end of the log.
     pub copied: u64,
 }
 
-/// What a collection came to.
+/// The result of one garbage collection step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Collected {
-    /// Whether a segment was dropped: there may be more to drop.
+    /// Whether a segment was dropped. If so, another step may drop more.
     pub dropped: bool,
-    /// How many records were copied to the log's end. If any were, there may be more to do.
+    /// The number of records copied to the end of the log. If nonzero, another step may make
+    /// further progress.
     pub copied: usize,
-    /// What the dropped segment has become, unless it is used again: for [`remove_dropped`].
-    pub left: Option<PathBuf>,
-    /// The fewest groups whose snapshots set the oldest segment free, each with the bytes that it
-    /// needs of it: most first.
-    pub held_by: Vec<(PartitionId, usize)>,
+    /// The dropped segment's new path, to pass to [`remove_dropped`]. `None` if no segment was
+    /// dropped or the file will be reused.
+    pub file_to_remove: Option<PathBuf>,
+    /// The smallest set of groups whose snapshots would free the oldest segment. Each is listed
+    /// with its live bytes in that segment, largest first.
+    pub pinned_by: Vec<(PartitionId, usize)>,
 }
 
-/// The durable log of a node.
+/// A node's write-ahead log.
 ///
-/// **Errors are final**, but for [`Error::Full`]: what could not be written or synced is in an
-/// unknown state, so every later call fails too, and the node stops.
+/// **Write and sync errors are fatal**, except for [`Error::DiskFull`]. The data is then in an unknown
+/// state, so every later write or sync fails too, and the node stops.
 pub struct SegmentLog<D: Disk = RealDisk> {
     disk: D,
     dir: PathBuf,
     options: Options,
-    /// All segments; the last one is written to.
+    /// All segments by number. Writes go to the last one.
     segments: BTreeMap<u32, Segment<D::File>>,
-    /// The number of the last one.
+    /// The number of the segment being written.
     current: u32,
-    /// How far the current segment is synced.
+    /// The offset up to which the current segment is synced.
     synced: u64,
-    /// Where that is noted.
-    noted: Option<SyncedFile<D::File>>,
-    /// Segments below this one are not needed.
+    /// The sync marker, which records `synced` on disk.
+    sync_marker: Option<SyncMarker<D::File>>,
+    /// The number of the oldest segment that is still needed.
     oldest: u32,
-    /// The groups that keep the oldest segment, as long as nothing more of it is covered: looking
-    /// through it again would come to the same.
-    held_by: Option<Vec<(PartitionId, usize)>>,
+    /// The cached list of groups that pin the oldest segment. It stays valid until a snapshot
+    /// covers more entries.
+    pinned_by: Option<Vec<(PartitionId, usize)>>,
     index: Index,
-    /// The length of each group's snapshot.
+    /// The size of each group's latest snapshot, in bytes.
     snapshots: BTreeMap<PartitionId, u64>,
-    /// Whether a dropped segment waits to become the next one.
+    /// Whether a dropped segment is available for reuse.
     has_spare: bool,
-    /// The current segment once more, to be written to past the page cache.
+    /// A second handle to the current segment, opened for direct I/O.
     direct: Option<D::File>,
-    /// The bytes of the batch being written.
-    frame: Frame,
-    /// Why nothing more is written.
+    /// The buffer for the batch being written.
+    frame: AlignedBuffer,
+    /// The error that disabled the log, if any.
     broken: Option<String>,
     usage: Usage,
 }
 
-/// The segment that is written to is looked through once this part of it is full.
-const CURRENT_PART: u64 = 4;
+/// The current segment becomes eligible for collection once it holds the segment size divided by
+/// this value.
+const CURRENT_SEGMENT_DIVISOR: u64 = 4;
 
-/// This part of a segment is copied forward at a time.
-const COPIED_PART: u64 = 16;
+/// One collection step copies about the segment size divided by this value.
+const COPY_STEP_DIVISOR: u64 = 16;
 
-/// A log may be so many times as long as its snapshots. The snapshots that its length asks for then
-/// write half as much as the log does, at most.
+/// The log may grow to this multiple of the total snapshot size. Snapshots triggered by log length
+/// then write at most half as many bytes as the log.
 const LOG_PER_SNAPSHOTS: u64 = 2;
 
-/// A group's log is copied forward while it is this part of its snapshot at most. Not up to the
-/// whole: a snapshot is written once, a copy each time that the log comes round.
-const CHEAP_PART: u64 = 4;
+/// A group's live entries are copied forward only while they total at most its snapshot size
+/// divided by this value. The threshold is below the full size because a snapshot is written once,
+/// whereas a copy recurs on every pass through the log.
+const CHEAP_COPY_DIVISOR: u64 = 4;
 
-/// Groups that make no snapshot are copied forward once they need no more than this part of the log.
-const OUTGROWN_PART: u64 = 4;
+/// Groups that fail to snapshot are copied forward once their live entries total at most the log
+/// size divided by this value.
+const FORCED_COPY_DIVISOR: u64 = 4;
 
-/// A dropped segment, or one in the making: what the next segment is made of.
+/// The file name of the next segment before it is numbered: a dropped segment, or a new file being
+/// prepared.
 const SPARE: &str = "spare";
 
-/// What a dropped segment that is not used again is called until it is removed.
+/// The suffix of a dropped segment that awaits deletion.
 const DROPPED: &str = ".dropped";
 
-/// Removes a file that a log has [left](Collected::left). Nothing depends on it: what a power cut
-/// brings back is removed when the log is opened.
+/// Deletes a [dropped segment](Collected::obsolete). The deletion is not synced: if a power loss
+/// restores the file, opening the log deletes it again.
 pub fn remove_dropped<D: Disk>(disk: &D, left: &Path) -> Result<()> {
     disk.remove(left).map_err(failed("remove", left))
 }
 
 impl<D: Disk> SegmentLog<D> {
-    /// Opens the log in `dir`, making both if there is none, and reads it.
+    /// Opens and recovers the log in `dir`, creating the directory and the log if needed.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] names file and byte of what was damaged; [`Error::Directory`] says whose
-    /// log it is; [`Error::Full`] when there is no room for a new segment.
+    /// - [`Error::Corrupt`], with the file and offset, if the log is damaged.
+    /// - [`Error::Directory`] if the log belongs to another node.
+    /// - [`Error::DiskFull`] if there is no space for a new segment.
     pub fn open(disk: D, dir: &Path, options: Options) -> Result<(SegmentLog<D>, Recovered)> {
         assert!(options.segment_bytes <= BATCH_BYTES_MAX as u64, "a place in a segment is a u32");
         disk.make_dir(dir).map_err(failed("make", dir))?;
@@ -195,8 +207,8 @@ impl<D: Disk> SegmentLog<D> {
                 remove_dropped(&disk, &dir.join(name))?;
             }
         }
-        let opened = options.synced.as_ref().map(|path| SyncedFile::open(&disk, path));
-        let (noted, synced) = opened.transpose()?.unzip();
+        let opened = options.synced.as_ref().map(|path| SyncMarker::open(&disk, path));
+        let (sync_marker, synced) = opened.transpose()?.unzip();
         let reading = recovery::read(&disk, dir, &options, synced.flatten())?;
         let last = reading.segments.iter().next_back();
         let (current, previous_end) = last.map_or((0, 0), |(number, last)| (*number, last.end));
@@ -205,17 +217,17 @@ impl<D: Disk> SegmentLog<D> {
             disk,
             dir: dir.to_owned(),
             oldest: first.copied().unwrap_or(1),
-            held_by: None,
+            pinned_by: None,
             options,
             segments: reading.segments,
             current,
             synced: 0,
-            noted,
+            sync_marker,
             index: reading.index,
             snapshots: BTreeMap::new(),
             has_spare: false,
             direct: None,
-            frame: Frame::default(),
+            frame: AlignedBuffer::default(),
             broken: None,
             usage: Usage::default(),
         };
@@ -223,18 +235,19 @@ impl<D: Disk> SegmentLog<D> {
         Ok((log, reading.recovered))
     }
 
-    /// Appends the records: a batch, which will be read back whole or not at all, or several where
-    /// they are many bytes. They are safe after the next [`SegmentLog::sync`].
+    /// Appends the records as one batch, or as several if they exceed 16 MiB. Each batch is
+    /// recovered entirely or not at all. The records are durable after the next
+    /// [`SegmentLog::sync`].
     ///
     /// # Errors
-    /// [`Error::Full`]: the records from some point on were not written; all may be tried again once
-    /// there is room.
+    /// [`Error::DiskFull`] if only a prefix of the records was written. It is safe to retry all of them
+    /// once there is space.
     pub fn write(&mut self, records: &Records) -> Result<()> {
         self.usable()?;
-        records.runs(BATCH_BYTES_WANTED).try_for_each(|(body, count)| self.append(body, count))
+        records.chunks(BATCH_BYTES_TARGET).try_for_each(|(body, count)| self.append(body, count))
     }
 
-    /// Makes everything written so far survive a power cut.
+    /// Makes all previous writes durable.
     pub fn sync(&mut self) -> Result<()> {
         self.usable()?;
         let segment = &self.segments[&self.current];
@@ -245,36 +258,40 @@ impl<D: Disk> SegmentLog<D> {
         let outcome = self.file().sync_data();
         let outcome = outcome.map_err(|error| failed("sync", &self.current_path())(error));
         self.usage.syncs += 1;
-        self.or_break(outcome)?;
+        self.disable_on_error(outcome)?;
         self.synced = end;
-        let noted = self.noted.as_ref().map(|file| {
+        let noted = self.sync_marker.as_ref().map(|file| {
             let to = SyncedTo { segment: self.current, end };
-            file.note(to)
+            file.write(to)
         });
-        self.or_break(noted.transpose()).map(drop)
+        self.disable_on_error(noted.transpose()).map(drop)
     }
 
-    /// The number of the segment that is written to. It is to be remembered before anything in the
-    /// segment counts.
+    /// Returns the number of the segment being written. The caller must persist this number before
+    /// relying on any record in the segment.
     pub fn newest(&self) -> u32 {
         self.current
     }
 
-    /// Syncs, and vouches for what was synced: after a stop with this call a torn tail is damage.
-    /// A full disk that has no room for the vouching takes nothing back.
+    /// Syncs the log, then appends and syncs an empty batch that proves the first sync. After this
+    /// clean shutdown, damage to the last records is reported as corruption rather than as a torn
+    /// tail.
+    ///
+    /// If the disk is too full for the empty batch, the earlier records are still durable.
     pub fn finish(&mut self) -> Result<()> {
         self.sync()?;
         self.append(&[], 0)?;
         self.sync()
     }
 
-    /// A group's newest snapshot has so many bytes: about what another one would cost.
-    pub fn note_snapshot(&mut self, group: PartitionId, bytes: u64) {
+    /// Records the size of a group's latest snapshot, as an estimate of the cost of its next one.
+    pub fn set_snapshot_size(&mut self, group: PartitionId, bytes: u64) {
         self.snapshots.insert(group, bytes);
-        self.held_by = None;
+        self.pinned_by = None;
     }
 
-    /// Whether the log is so long that its oldest segment is worth snapshots and copies.
+    /// Returns whether the log is long enough to justify snapshots and copying to free its oldest
+    /// segment.
     pub fn is_long(&self) -> bool {
         self.usage().written > self.long_bytes()
     }
@@ -283,21 +300,24 @@ impl<D: Disk> SegmentLog<D> {
         self.options.long_bytes.max(self.allowed_by_snapshots())
     }
 
-    /// Whether the snapshots of these groups are waited for no longer: one without a leader makes none.
-    /// The log is twice too long, and all that they need is a small part of it.
-    fn has_outgrown(&self, holders: &[(PartitionId, usize)]) -> bool {
+    /// Returns whether to stop waiting for snapshots from `holders` and copy their records instead.
+    /// A group without a leader never takes a snapshot. The wait ends once the log is twice its
+    /// limit, provided that the groups' live entries are a small part of it.
+    fn should_force_copy(&self, holders: &[(PartitionId, usize)]) -> bool {
         let written = self.usage().written;
         let needs_little = |(group, _): &(PartitionId, usize)| {
-            let little = written / OUTGROWN_PART / holders.len() as u64;
+            let little = written / FORCED_COPY_DIVISOR / holders.len() as u64;
             self.index.group(*group).is_none_or(|log| !log.needs_more_than(little))
         };
         written / 2 > self.long_bytes() && holders.iter().all(needs_little)
     }
 
-    /// Whether a log that goes on being written to is better not collected now. Snapshots set many
-    /// segments free at once. Dropped one for each new one, all of them are used again; dropped
-    /// together, as many new ones have to be filled with zeros.
-    pub fn may_put_off_collecting(&self) -> bool {
+    /// Returns whether a busy log should postpone collection.
+    ///
+    /// Snapshots free many segments at once, but only one spare is kept. Dropping one segment per
+    /// new segment reuses them all, whereas dropping them together means zero-filling as many new
+    /// ones.
+    pub fn may_defer_collection(&self) -> bool {
         self.has_spare && self.usage().written <= self.allowed_by_snapshots()
     }
 
@@ -305,86 +325,88 @@ impl<D: Disk> SegmentLog<D> {
         LOG_PER_SNAPSHOTS * self.snapshots.values().sum::<u64>()
     }
 
-    /// Drops the oldest segment if nothing needs it and the log is longer than
-    /// [`Options::retain_bytes`]. Records in it that still count are copied forward if they are few
-    /// (a sixteenth of a segment at most). The segment that is written to is no exception once a
-    /// part of it is full of what is not needed: a log at rest is short.
+    /// Runs one garbage collection step, if the log is larger than [`Options::retain_bytes`].
     ///
-    /// In a log that is too long more is copied, if no snapshot is the cheaper way. One segment a
-    /// call, and one sixteenth: writes wait for this too.
+    /// The oldest segment is dropped if its live records total at most a sixteenth of a segment;
+    /// they are copied forward first. The current segment qualifies too once it is a quarter full,
+    /// so that an idle log stays small.
+    ///
+    /// If the log is too long, larger amounts are copied unless a snapshot is cheaper. Because
+    /// writes wait for this call, it drops at most one segment and copies about a sixteenth of one.
     pub fn collect(&mut self) -> Result<Collected> {
         self.usable()?;
         let mut collected = Collected::default();
         let Some((&number, oldest)) = self.segments.first_key_value() else { return Ok(collected) };
         let is_current = number == self.current;
-        let is_short = oldest.end - FIRST_BATCH < self.options.segment_bytes / CURRENT_PART;
+        let is_short =
+            oldest.end - FIRST_BATCH < self.options.segment_bytes / CURRENT_SEGMENT_DIVISOR;
         if is_current && is_short || self.usage().bytes <= self.options.retain_bytes {
             return Ok(collected);
         }
-        // What is needed of the segment that is written to still grows.
+        // Do not copy in bulk from the current segment, whose live data is still growing.
         let may_copy_much = self.is_long() && !is_current;
-        if self.held_by.as_ref().is_some_and(|holders| self.has_outgrown(holders)) {
-            self.held_by = Some(Vec::new());
+        if self.pinned_by.as_ref().is_some_and(|holders| self.should_force_copy(holders)) {
+            self.pinned_by = Some(Vec::new());
         }
-        if let Some(holders) = &self.held_by
+        if let Some(holders) = &self.pinned_by
             && !(holders.is_empty() && may_copy_much)
         {
-            collected.held_by.clone_from(holders);
+            collected.pinned_by.clone_from(holders);
             return Ok(collected);
         }
-        let needed: Vec<(PartitionId, Place)> = self.index.needed_in(number).collect();
+        let needed: Vec<(PartitionId, RecordLocation)> = self.index.needed_in(number).collect();
         let bytes: usize = needed.iter().map(|(_, place)| place.bytes as usize).sum();
-        let is_much = bytes > self.copied_bytes_max();
-        if is_much && self.held_by.is_none() {
-            collected.held_by = self.holders(&needed);
-            if self.has_outgrown(&collected.held_by) {
-                collected.held_by.clear();
+        let exceeds_copy_step = bytes > self.copied_bytes_max();
+        if exceeds_copy_step && self.pinned_by.is_none() {
+            collected.pinned_by = self.holders(&needed);
+            if self.should_force_copy(&collected.pinned_by) {
+                collected.pinned_by.clear();
             }
-            self.held_by = (!is_current).then(|| collected.held_by.clone());
-            if !(collected.held_by.is_empty() && may_copy_much) {
+            self.pinned_by = (!is_current).then(|| collected.pinned_by.clone());
+            if !(collected.pinned_by.is_empty() && may_copy_much) {
                 return Ok(collected);
             }
         }
         let records = self.copy_some(number, needed)?;
         collected.copied = records.len();
         self.usage.copied += records.bytes() as u64;
-        if is_much {
+        if exceeds_copy_step {
             self.append(records.as_bytes(), records.len() as u32)?;
             return Ok(collected);
         }
         if is_current {
             self.leave_current()?;
         }
-        // The batch goes first: it says that the segment is not needed, so that a segment that is
-        // missing for any other reason is noticed.
+        // Sync the batch before dropping the segment. The batch records that the segment is
+        // obsolete, which lets recovery detect a segment that is missing for any other reason.
         self.oldest = number + 1;
         self.append(records.as_bytes(), records.len() as u32)?;
         self.sync()?;
         let outcome = self.drop_segment(number, !is_current);
-        collected.left = self.or_break(outcome)?;
+        collected.file_to_remove = self.disable_on_error(outcome)?;
         collected.dropped = true;
-        self.held_by = None;
+        self.pinned_by = None;
         Ok(collected)
     }
 
-    /// The index of the first entry of a group that can still be read: older ones went with their
+    /// Returns the index of a group's first readable entry. Earlier entries were dropped with their
     /// segments.
     #[cfg(test)]
     pub(crate) fn first_index(&self, group: PartitionId) -> u64 {
         self.index.group(group).map_or(1, |log| log.first())
     }
 
-    /// The index of the entry that a group will write next.
+    /// Returns the index of a group's next entry.
     pub fn next_index(&self, group: PartitionId) -> u64 {
         self.index.group(group).map_or(1, |log| log.next())
     }
 
-    /// Reads a group's entries from `low` up to and without `high`, as far as they are there, for
-    /// followers that need what has left memory. Stops after the entry that reaches `bytes_max`:
-    /// there is at least one unless `low` is gone or not yet written.
+    /// Reads a group's entries in `low..high` for a lagging follower, stopping at the end of the
+    /// log or after the entry that reaches `bytes_max`. The result is empty if `low` was dropped or
+    /// is not yet written.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] when an entry's checksum is wrong.
+    /// [`Error::Corrupt`] if an entry's checksum does not match.
     pub fn read_entries(
         &self,
         group: PartitionId,
@@ -413,7 +435,7 @@ impl<D: Disk> SegmentLog<D> {
         Ok(entries)
     }
 
-    /// What the log takes and has done.
+    /// Returns the log's disk usage and activity counters.
     pub fn usage(&self) -> Usage {
         Usage {
             segments: self.segments.len(),
@@ -433,25 +455,25 @@ impl<D: Disk> SegmentLog<D> {
         }
     }
 
-    /// Lets an outcome pass, and takes the log out of use if it is an error.
-    fn or_break<T>(&mut self, outcome: Result<T>) -> Result<T> {
+    /// Returns `outcome` unchanged, and disables the log if it is an error.
+    fn disable_on_error<T>(&mut self, outcome: Result<T>) -> Result<T> {
         outcome.inspect_err(|error| self.broken = Some(error.to_string()))
     }
 
-    /// Appends so many records as one batch.
+    /// Appends `body`, which contains `count` records, as one batch.
     fn append(&mut self, body: &[u8], count: u32) -> Result<()> {
         let bytes = (BATCH_HEADER + body.len()) as u64;
         if bytes > BATCH_BYTES_MAX as u64 {
             let problem = format!("a record of {} bytes, {BATCH_BYTES_MAX} at most", body.len());
             let outcome = Err(io::Error::other(problem));
-            return self.or_break(outcome.map_err(failed("write", &self.current_path())));
+            return self.disable_on_error(outcome.map_err(failed("write", &self.current_path())));
         }
         let end = self.segments[&self.current].end;
         if end + bytes > self.options.segment_bytes && end > FIRST_BATCH {
             self.sync()?;
             self.start_segment(end)?;
         }
-        self.make_room(bytes + END as u64)?;
+        self.ensure_space(bytes + END as u64)?;
 
         let offset = self.segments[&self.current].end;
         let batch = Batch {
@@ -468,14 +490,14 @@ impl<D: Disk> SegmentLog<D> {
                 unreachable!("records are read as they were written");
             };
             if matches!(record.kind, Kind::Covered | Kind::Reset) {
-                self.held_by = None;
+                self.pinned_by = None;
             }
             let offset = offset as u32 + (BATCH_HEADER + record.at) as u32;
-            self.index.admit(&record, Place::of(&record, self.current, offset));
+            self.index.admit(&record, RecordLocation::of(&record, self.current, offset));
         }
         let outcome = self.write_frame(offset - offset % BLOCK as u64);
-        let outcome = outcome.map_err(|error| no_room(&self.current_path(), bytes)(error));
-        self.or_break(outcome)?;
+        let outcome = outcome.map_err(|error| write_failed(&self.current_path(), bytes)(error));
+        self.disable_on_error(outcome)?;
         self.frame.shrink();
         self.current_mut().end += bytes;
         self.usage.batches += 1;
@@ -483,11 +505,11 @@ impl<D: Disk> SegmentLog<D> {
         Ok(())
     }
 
-    /// Writes the frame, whose first block has this offset in the current segment.
+    /// Writes the buffered blocks at `offset` in the current segment.
     fn write_frame(&mut self, offset: u64) -> io::Result<()> {
         let blocks = self.frame.end(END);
         let file = open_file(&self.segments[&self.current]);
-        past_cache(&mut self.direct, file, |file| file.write_at(blocks, offset))
+        write_direct_or_cached(&mut self.direct, file, |file| file.write_at(blocks, offset))
     }
 
     fn current_path(&self) -> PathBuf {
@@ -501,8 +523,8 @@ impl<D: Disk> SegmentLog<D> {
         segment
     }
 
-    /// Preallocates the current segment for `bytes` more.
-    fn make_room(&mut self, bytes: u64) -> Result<()> {
+    /// Ensures that the current segment has `bytes` preallocated bytes after its last batch.
+    fn ensure_space(&mut self, bytes: u64) -> Result<()> {
         let Segment { end, length, .. } = &self.segments[&self.current];
         let (needed, length) = (end + bytes, *length);
         if needed <= length {
@@ -511,21 +533,23 @@ impl<D: Disk> SegmentLog<D> {
         let to = self.preallocated_length(needed);
         let path = segment::path(&self.dir, self.current);
         let file = open_file(&self.segments[&self.current]);
-        past_cache(&mut self.direct, file, |file| file.preallocate(length, to))
-            .map_err(no_room(&path, to - length))?;
+        write_direct_or_cached(&mut self.direct, file, |file| file.preallocate(length, to))
+            .map_err(write_failed(&path, to - length))?;
         self.current_mut().length = to;
         self.usage.preallocated += to - length;
         Ok(())
     }
 
-    /// How long a file is made that must hold `needed` bytes.
+    /// Returns the length to preallocate for a file that must hold `needed` bytes.
     fn preallocated_length(&self, needed: u64) -> u64 {
-        // In whole blocks, since no less is written.
+        // Round up to whole blocks, the unit of every write.
         needed.next_multiple_of(self.options.step_bytes.max(1)).next_multiple_of(BLOCK as u64)
     }
 
-    /// Starts the next segment; the current one is synced up to `previous_end`. It gets its number
-    /// only once its header is safe: under a number there is always a whole segment.
+    /// Starts the next segment. The current one must be synced up to `previous_end`.
+    ///
+    /// The file is renamed to its number only after its header is durable, so every numbered file
+    /// is a valid segment.
     fn start_segment(&mut self, previous_end: u64) -> Result<()> {
         let number = self.current + 1;
         let Identity { cluster, node } = self.options.owner.clone();
@@ -540,13 +564,13 @@ impl<D: Disk> SegmentLog<D> {
         } else {
             self.disk.create(&spare)
         };
-        let file = file.map_err(no_room(&spare, block.len() as u64))?;
+        let file = file.map_err(write_failed(&spare, block.len() as u64))?;
         let length = file.length().map_err(failed("read", &spare))?;
-        // A file that met a full disk may end anywhere.
+        // After a full disk, the spare file may have any length.
         let to = self.preallocated_length(block.len() as u64).max(length);
         let to = to.next_multiple_of(BLOCK as u64);
-        file.preallocate(length, to).map_err(no_room(&spare, to - length))?;
-        file.write_at(&block, 0).map_err(no_room(&spare, block.len() as u64))?;
+        file.preallocate(length, to).map_err(write_failed(&spare, to - length))?;
+        file.write_at(&block, 0).map_err(write_failed(&spare, block.len() as u64))?;
 
         let path = segment::path(&self.dir, number);
         let outcome = file.sync_data().map_err(failed("sync", &spare)).and_then(|()| {
@@ -555,7 +579,7 @@ impl<D: Disk> SegmentLog<D> {
         });
         self.usage.syncs += 2;
         self.usage.preallocated += to - length;
-        self.or_break(outcome)?;
+        self.disable_on_error(outcome)?;
         self.direct = if self.options.direct { self.disk.open_direct(&path) } else { None };
         if let Some(before) = self.segments.get_mut(&self.current) {
             before.file = None;
@@ -567,7 +591,7 @@ impl<D: Disk> SegmentLog<D> {
         Ok(())
     }
 
-    /// Starts a segment that takes no more room than it needs.
+    /// Starts a new segment of minimal size, deleting the spare instead of reusing it.
     fn leave_current(&mut self) -> Result<()> {
         self.sync()?;
         let spare = self.dir.join(SPARE);
@@ -580,11 +604,16 @@ impl<D: Disk> SegmentLog<D> {
     }
 
     fn copied_bytes_max(&self) -> usize {
-        (self.options.segment_bytes / COPIED_PART) as usize
+        (self.options.segment_bytes / COPY_STEP_DIVISOR) as usize
     }
 
-    /// The first of these records of a segment, to be written again: as many as are copied at a time.
-    fn copy_some(&self, number: u32, mut needed: Vec<(PartitionId, Place)>) -> Result<Records> {
+    /// Reads the earliest of a segment's `needed` records for copying forward, up to the limit for
+    /// one step.
+    fn copy_some(
+        &self,
+        number: u32,
+        mut needed: Vec<(PartitionId, RecordLocation)>,
+    ) -> Result<Records> {
         needed.sort_unstable_by_key(|(_, place)| *place);
         let mut records = Records::default();
         let file = self.open_segment(number)?;
@@ -594,7 +623,7 @@ impl<D: Disk> SegmentLog<D> {
                 unreachable!("a record that was read is whole");
             };
             debug_assert_eq!(record.group, group);
-            records.keep(&record);
+            records.copy_forward(&record);
             if records.bytes() > self.copied_bytes_max() {
                 break;
             }
@@ -602,17 +631,19 @@ impl<D: Disk> SegmentLog<D> {
         Ok(records)
     }
 
-    /// The groups whose snapshots leave of these records only what is cheap to copy, or little.
-    fn holders(&self, needed: &[(PartitionId, Place)]) -> Vec<(PartitionId, usize)> {
+    /// Returns the groups that must take a snapshot to free a segment with these live records.
+    /// Groups that are cheap to copy are omitted, as are the smallest groups that together fit in
+    /// one copy step.
+    fn holders(&self, needed: &[(PartitionId, RecordLocation)]) -> Vec<(PartitionId, usize)> {
         let mut bytes: BTreeMap<PartitionId, usize> = BTreeMap::new();
         for (group, place) in needed {
             *bytes.entry(*group).or_default() += place.bytes as usize;
         }
-        let is_dear = |(group, _): &(PartitionId, usize)| {
-            let cheap = self.snapshots.get(group).map_or(0, |bytes| bytes / CHEAP_PART);
+        let is_expensive = |(group, _): &(PartitionId, usize)| {
+            let cheap = self.snapshots.get(group).map_or(0, |bytes| bytes / CHEAP_COPY_DIVISOR);
             self.index.group(*group).is_some_and(|log| log.needs_more_than(cheap))
         };
-        let mut holders: Vec<_> = bytes.into_iter().filter(is_dear).collect();
+        let mut holders: Vec<_> = bytes.into_iter().filter(is_expensive).collect();
         holders.sort_by_key(|(group, bytes)| (std::cmp::Reverse(*bytes), *group));
         let mut room = self.copied_bytes_max();
         while let Some((_, bytes)) = holders.pop_if(|(_, bytes)| *bytes <= room) {
@@ -621,8 +652,11 @@ impl<D: Disk> SegmentLog<D> {
         holders
     }
 
-    /// Drops the oldest segment: it becomes the spare if one is to be kept, there is none and it is
-    /// no larger than others. One at a time and synced, so that what is left is always a run of numbers.
+    /// Drops the oldest segment, and returns the path to delete unless the file becomes the spare.
+    /// It becomes the spare if `keep_spare` is set, no spare exists and the file is not oversized.
+    ///
+    /// Each drop is synced before the next, so the remaining segment numbers are always
+    /// consecutive.
     fn drop_segment(&mut self, number: u32, keep_spare: bool) -> Result<Option<PathBuf>> {
         let path = segment::path(&self.dir, number);
         let spare = self.dir.join(SPARE);
@@ -639,19 +673,19 @@ impl<D: Disk> SegmentLog<D> {
         Ok((!is_spare).then_some(to))
     }
 
-    /// The file of the current segment.
+    /// Returns the current segment's file.
     fn file(&self) -> &D::File {
         open_file(&self.segments[&self.current])
     }
 
-    /// Opens a segment to read in it.
+    /// Opens a segment for reading.
     fn open_segment(&self, number: u32) -> Result<D::File> {
         let path = segment::path(&self.dir, number);
         self.disk.open(&path).map_err(failed("open", &path))
     }
 
-    /// The bytes of the record at `place`, header included, its checksum verified.
-    fn read_record(&self, file: &D::File, place: Place) -> Result<Vec<u8>> {
+    /// Reads the record at `place`, including its header, and verifies its checksum.
+    fn read_record(&self, file: &D::File, place: RecordLocation) -> Result<Vec<u8>> {
         let path = segment::path(&self.dir, place.segment);
         let offset = u64::from(place.offset);
         let end = offset + u64::from(place.bytes);
@@ -663,15 +697,15 @@ impl<D: Disk> SegmentLog<D> {
     }
 }
 
-/// The file of a segment that is written to.
+/// Returns the open file of `segment`, which must be the current segment.
 fn open_file<F>(segment: &Segment<F>) -> &F {
     let Some(file) = &segment.file else { unreachable!("the current segment is open") };
     file
 }
 
-/// Writes past the page cache, if there is a way: a disk with larger blocks, or a file system that
-/// thinks better of it, is written to through the cache for the rest of the segment.
-fn past_cache<F: File>(
+/// Runs `write` with direct I/O if available. If the disk has larger blocks or the file system
+/// rejects the write, falls back to the page cache for the rest of the segment.
+fn write_direct_or_cached<F: File>(
     direct: &mut Option<F>,
     cached: &F,
     write: impl Fn(&F) -> io::Result<()>,

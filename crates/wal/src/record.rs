@@ -1,123 +1,130 @@
-//! Records: what the groups of a node write to its log, as bytes.
+//! The encoding of the records that a node's raft groups write to the log.
 //!
 //! ```text
 //! crc 4 | length 4 | kind 1 | 0 | group 2 | index 8 | payload
 //! ```
-//! Numbers are little-endian. The checksum covers all that follows it, so that one entry can be read
-//! back by itself. It says nothing about *where* the record is; the batch around it does.
+//!
+//! Sizes are in bytes, and numbers are little-endian. The checksum covers the rest of the record,
+//! so that a single entry can be read and verified alone. It does not cover the record's position;
+//! the enclosing batch's checksum does.
 
 use quorate_base::ids::PartitionId;
 
-/// Bytes of a record before its payload.
+/// The size of a record's header, in bytes.
 pub(super) const RECORD_HEADER: usize = 20;
 
-/// No log gets that far. What is said of a later entry makes no sense, and could not be counted on.
+/// The highest valid entry index. No log reaches it, and larger values could overflow index
+/// arithmetic.
 pub(super) const INDEX_MAX: u64 = u64::MAX >> 1;
 
-/// A recycled buffer that has grown larger is cut down to this.
+/// The maximum capacity that a cleared buffer retains, in bytes.
 const RECYCLED_MAX: usize = 4 << 20;
 
-/// A run of encoded records: what a Bucket hands to the Log, and what the Log writes as one batch.
+/// A buffer of encoded records. A Bucket sends it to the log actor, which writes it as a batch.
 ///
-/// It is made to be recycled: [`Records::clear`] keeps the memory.
+/// The buffer is meant to be reused: [`Records::clear`] keeps its allocation.
 #[derive(Clone, Debug, Default)]
 pub struct Records {
     bytes: Vec<u8>,
     count: u32,
 }
 
-/// What a record does to its group when the log is read again.
+/// A record's type, which determines its effect on the group during recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Kind {
-    /// The entry at `index`. Every entry of the group at or above it is removed first.
+    /// The entry at `index`. It first removes all of the group's entries at or above `index`.
     Entry = 1,
-    /// The entry at `index`, copied from a segment about to be dropped. It removes nothing: the
-    /// entries that follow it stand earlier in the log.
+    /// The entry at `index`, copied from a segment that is about to be dropped. It removes nothing,
+    /// because its successors appear earlier in the log.
     Kept = 2,
-    /// Term and vote; the last one stands.
+    /// The term and vote. The latest record wins.
     State = 3,
-    /// A durable snapshot holds everything up to `index`.
+    /// A marker that a durable snapshot covers all entries up to `index`.
     Covered = 4,
-    /// A snapshot from elsewhere took the place of the group's log, which goes on after `index`.
+    /// A marker that a snapshot from another node replaced the group's log, which continues after
+    /// `index`.
     Reset = 5,
 }
 
-/// A record as it lies in a batch.
+/// A decoded record that borrows its payload from a batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Record<'a> {
     pub(super) kind: Kind,
     pub(super) group: PartitionId,
     pub(super) index: u64,
     pub(super) payload: &'a [u8],
-    /// Where the record starts in its batch's body.
+    /// The record's offset in the batch's body.
     pub(super) at: usize,
 }
 
 impl Records {
-    /// An entry of a group's consensus log, the payload in parts. It takes the place of every entry
-    /// of the group at or above `index`, which must follow an entry that is there, or what a
-    /// snapshot covers.
+    /// Adds a raft log entry, whose payload is the concatenation of `payload`. It replaces all of
+    /// the group's entries at or above `index`, and must directly follow an existing entry or a
+    /// snapshot.
     pub fn entry(&mut self, group: PartitionId, index: u64, payload: &[&[u8]]) {
         self.push(Kind::Entry, group, index, payload);
     }
 
-    /// A group's term and vote, opaque. The last one stands.
+    /// Adds a group's term and vote as opaque bytes. The latest record wins.
     pub fn state(&mut self, group: PartitionId, payload: &[u8]) {
         self.push(Kind::State, group, 0, &[payload]);
     }
 
-    /// A durable snapshot holds all that the group's log did up to `index`: entries at or below it
-    /// are not needed any more. It may lie past the log's end (a leader may apply, and snapshot,
-    /// what its majority has synced and it has not); the log then goes on after it.
+    /// Records that a durable snapshot covers the group's log up to `index`, so that entries up to
+    /// it are no longer needed.
+    ///
+    /// `index` may lie beyond the end of the log, which then continues after it. This happens when
+    /// a leader applies and snapshots entries that a quorum has synced before the leader itself.
     pub fn covered(&mut self, group: PartitionId, index: u64) {
         self.push(Kind::Covered, group, index, &[]);
     }
 
-    /// A snapshot from elsewhere was installed: all entries of the group are forgotten, and its log
-    /// goes on after `index`.
+    /// Records that a snapshot from another node was installed. All of the group's entries are
+    /// discarded, and its log continues after `index`.
     pub fn reset(&mut self, group: PartitionId, index: u64) {
         self.push(Kind::Reset, group, index, &[]);
     }
 
-    /// A record that still counts, copied forward from a segment about to be dropped.
-    pub(super) fn keep(&mut self, record: &Record<'_>) {
+    /// Adds a copy of a live record from a segment that is about to be dropped.
+    pub(super) fn copy_forward(&mut self, record: &Record<'_>) {
         let kind = match record.kind {
             Kind::Entry | Kind::Kept => Kind::Kept,
             Kind::State => Kind::State,
-            // What a reset removed went before it; that nothing up to its index is needed remains.
+            // A copied reset must not remove the entries written after the original. Only its
+            // covered index still matters.
             Kind::Covered | Kind::Reset => Kind::Covered,
         };
         self.push(kind, record.group, record.index, &[record.payload]);
     }
 
-    /// Adds all records of another buffer after those that are here.
+    /// Appends all records of `other`.
     pub fn append(&mut self, other: &Records) {
         self.bytes.extend_from_slice(&other.bytes);
         self.count += other.count;
     }
 
-    /// Makes room at once for so many records with so many bytes of payload in all.
+    /// Reserves capacity for `count` records with `bytes` bytes of payload in total.
     pub fn reserve(&mut self, (count, bytes): (usize, usize)) {
         self.bytes.reserve(count * RECORD_HEADER + bytes);
     }
 
-    /// Whether there is no record.
+    /// Returns whether the buffer has no records.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// How many records there are.
+    /// Returns the number of records.
     pub fn len(&self) -> usize {
         self.count as usize
     }
 
-    /// How many bytes they take in the log.
+    /// Returns the encoded size of the records, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Forgets the records and keeps the memory, unless it is a lot.
+    /// Removes all records, keeping up to 4 MiB of the allocation.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.bytes.shrink_to(RECYCLED_MAX);
@@ -128,8 +135,9 @@ impl Records {
         &self.bytes
     }
 
-    /// The records in runs, in order: each ends with the record that takes it to `bytes_max` bytes.
-    pub(super) fn runs(&self, bytes_max: usize) -> impl Iterator<Item = (&[u8], u32)> {
+    /// Splits the records into consecutive chunks, and yields each chunk's bytes and record count.
+    /// A chunk ends with the record that brings it to `bytes_max` bytes.
+    pub(super) fn chunks(&self, bytes_max: usize) -> impl Iterator<Item = (&[u8], u32)> {
         let mut left = self.bytes.as_slice();
         std::iter::from_fn(move || {
             let (mut length, mut count) = (0, 0);
@@ -172,8 +180,8 @@ impl Kind {
     }
 }
 
-/// The records of a batch's body, in order. Ends early, with an `Err` that says where, at one that
-/// does not hold together.
+/// Iterates over the records in a batch's body. At an invalid record, yields its offset as an `Err`
+/// and stops.
 pub(super) fn records(body: &[u8]) -> impl Iterator<Item = Result<Record<'_>, usize>> {
     split(body, read)
 }
@@ -199,7 +207,7 @@ fn split(
     })
 }
 
-/// The record at the start of `bytes`, if a whole and undamaged one is there.
+/// Returns the record at the start of `bytes`, if it is complete and its checksum matches.
 pub(super) fn read(bytes: &[u8]) -> Option<Record<'_>> {
     let record = parse(bytes)?;
     let crc = u32::from_le_bytes(array(bytes, 0));
@@ -222,12 +230,12 @@ fn parse(bytes: &[u8]) -> Option<Record<'_>> {
     })
 }
 
-/// How long the payload says it is, of the record whose header starts `bytes`.
+/// Returns the payload length from the record header at the start of `bytes`.
 pub(super) fn payload_length(bytes: &[u8]) -> Option<usize> {
     (bytes.len() >= RECORD_HEADER).then(|| u32::from_le_bytes(array(bytes, 4)) as usize)
 }
 
-/// `N` bytes at `at`, which the caller knows to be there.
+/// Returns the `N` bytes at offset `at`. Panics if they are out of bounds.
 pub(super) fn array<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     let mut array = [0; N];
     array.copy_from_slice(&bytes[at..at + N]);

@@ -1,41 +1,45 @@
-//! Reading a log again: what is there, what was torn, what is damaged.
+//! Log recovery: replays the records, and distinguishes a torn tail from corruption.
 //!
-//! # A torn tail or damage?
-//! Only the last segment may hold anything that was not synced: the log moves to a new segment only
-//! once the one before is synced to its end, and the new one's header says where that is. So
-//! anything unreadable before that end is **damage**.
+//! # Torn tail or corruption?
 //!
-//! In the last segment, writes that no sync had confirmed may be there, be missing or be torn, each
-//! by itself: a power cut leaves holes. Every batch says up to which byte its segment had been
-//! synced when the batch was written. So let `bad` be the first place where no whole batch is, and
-//! search everything behind it for whole batches:
-//! - One of them says that its segment was synced beyond `bad`: what is missing had been promised.
-//!   That is **damage**, and the log is refused with the file and the byte named.
-//! - None says so: nothing at or behind `bad` was ever confirmed. It is the **tail**, it is cut
-//!   there, whole batches behind a hole included, and the cut is told.
+//! Only the last segment can contain unsynced data. A segment is fully synced before the next one
+//! starts, and the next header records where it ends. Anything unreadable before that offset is
+//! **corruption**.
 //!
-//! For the very last batches, with no later batch to vouch for them, there is a note beside the log
-//! of how far it was synced (`synced`). It is not synced itself. So what this cannot see is damage to
-//! a batch that was synced last before the machine went down, if the kernel had not written the note
-//! by then: that reads as a tail. A stop that is not a crash ends with an empty batch
-//! ([`SegmentLog::finish`]).
+//! In the last segment, each unsynced write may be present, missing or torn, so a power loss can
+//! leave holes. Every batch records how far its segment was synced when the batch was written.
+//! Recovery finds the first offset without a valid batch, `bad`, and scans the rest of the file for
+//! valid batches:
 //!
-//! A folder that is empty, or ends before the segment that was written to last, has lost something:
-//! the data directory remembers that segment's number ([`super::log::Options::newest`]).
+//! - If one records a sync beyond `bad`, synced data is missing. This is **corruption**, and
+//!   recovery fails with the file and offset.
+//! - Otherwise there is no evidence that anything from `bad` onwards was synced. This is a **torn
+//!   tail**. Recovery discards it, including any valid batches after the hole, and reports the cut.
 //!
-//! # Nothing is appended to a segment that was read
-//! Whole batches behind a hole would come to life again once the hole is filled to just the right
-//! byte. So a log that is opened goes on in a new segment, whose header says where the last one was
-//! cut; what lies behind the cut is never looked at again.
+//! The final batches have no later batch to prove their sync, so the sync marker (`synced`) does
+//! that. The marker is not itself synced, which leaves one blind spot. If the machine crashes
+//! before the marker reaches the disk, corruption in the last synced batch looks like a torn tail.
+//! A clean shutdown avoids this by appending an empty batch ([`SegmentLog::finish`]).
 //!
-//! # Nothing is believed because it could be read
-//! Bytes can be read that are on no disk: when the process died but the machine did not, or after a
-//! sync failed (the kernel then forgets that it still owes the write). What no later batch vouches
-//! for is written again, in place and as it was, and synced, before any node is told of it.
+//! The data directory records the newest segment's number ([`super::log::Options::newest`]), so an
+//! empty log directory or a missing last segment is detected too.
+//!
+//! # Recovered segments are never appended to
+//!
+//! New writes could fill a hole exactly, which would revive the discarded batches after it. An
+//! opened log therefore starts a new segment, whose header records where the previous one was cut.
+//! Data beyond the cut is ignored from then on.
+//!
+//! # Readable data may not be durable
+//!
+//! A read can return data that is only in the page cache: after a process crash, or after a failed
+//! sync, when the kernel marks unwritten pages as clean. Recovery therefore rewrites and syncs, in
+//! place, all data whose sync no later batch proves. This happens before any of that data is
+//! reported to another node.
 
 use super::directory::Identity;
 use super::disk::{Disk, File, failed};
-use super::index::{Index, Place};
+use super::index::{Index, RecordLocation};
 use super::log::Options;
 #[cfg(doc)]
 use super::log::SegmentLog;
@@ -49,40 +53,40 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-/// What a log held when it was opened.
+/// The contents of a log when it was opened.
 #[derive(Debug, Default)]
 pub struct Recovered {
-    /// Every group that ever wrote.
+    /// The state of every group that has written to the log.
     pub groups: BTreeMap<PartitionId, GroupLog>,
-    /// The tail that was cut, if there was one.
+    /// The torn tail that was discarded, if any.
     pub torn: Option<Torn>,
-    /// How many records were read, those that no longer count included.
+    /// The number of records read, including obsolete ones.
     pub records: u64,
-    /// How many bytes were read.
+    /// The number of bytes read.
     pub bytes: u64,
-    /// How many segments were read.
+    /// The number of segments read.
     pub segments: usize,
 }
 
-/// One group's part of a log.
+/// One group's recovered state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupLog {
-    /// The last term and vote.
+    /// The latest term and vote.
     pub state: Option<Vec<u8>>,
-    /// A snapshot holds everything up to here.
+    /// The index up to which a snapshot covers the entries.
     pub covered: u64,
-    /// The entries behind `covered`, without a gap.
+    /// The consecutive entries after `covered`.
     pub entries: Vec<(u64, Bytes)>,
 }
 
-/// The end of a log that was being written when the power went.
+/// A torn tail: unsynced writes that a power loss left incomplete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Torn {
-    /// The segment.
+    /// The segment's path.
     pub file: PathBuf,
-    /// Where it was cut.
+    /// The byte offset of the cut.
     pub offset: u64,
-    /// How many bytes of batches, whole or not, were found behind the cut.
+    /// The number of bytes discarded, from both complete and incomplete batches.
     pub bytes: u64,
 }
 
@@ -92,8 +96,8 @@ impl fmt::Display for Torn {
     }
 }
 
-/// A log that was read: where it is, and how far each segment counts.
-pub(super) struct Reading<F> {
+/// The result of recovery: the log's contents, index and segments.
+pub(super) struct RecoveryScan<F> {
     pub(super) recovered: Recovered,
     pub(super) index: Index,
     pub(super) segments: BTreeMap<u32, Segment<F>>,
@@ -101,22 +105,23 @@ pub(super) struct Reading<F> {
 
 /// A segment of the log.
 pub(super) struct Segment<F> {
-    /// Open only where it is written to: there may be more segments than descriptors.
+    /// The open file, for the current segment only. There may be more segments than file
+    /// descriptors.
     pub(super) file: Option<F>,
-    /// Where its last batch ends.
+    /// The offset at which the last batch ends.
     pub(super) end: u64,
-    /// The file's length.
+    /// The file's length in bytes.
     pub(super) length: u64,
 }
 
-/// Reads the log in `dir`, which was synced at least to `synced`.
+/// Recovers the log in `dir`, which is known to be synced at least up to `synced`.
 pub(super) fn read<D: Disk>(
     disk: &D,
     dir: &Path,
     options: &Options,
     synced: Option<SyncedTo>,
-) -> Result<Reading<D::File>> {
-    let mut reading = Reading {
+) -> Result<RecoveryScan<D::File>> {
+    let mut reading = RecoveryScan {
         recovered: Recovered::default(),
         index: Index::default(),
         segments: find_segments(disk, dir, &options.owner)?,
@@ -131,17 +136,17 @@ pub(super) fn read<D: Disk>(
     for (&number, segment) in &mut reading.segments {
         let path = segment::path(dir, number);
         if Some(number) == last {
-            // Looked at below, with the bytes at hand.
+            // Read the whole file. The real end is determined below.
             segment.end = segment.length;
         }
         let file = disk.open(&path).map_err(failed("open", &path))?;
         let bytes = file.read_range(0, segment.end).map_err(failed("read", &path))?;
         let mut at = FIRST_BATCH;
-        let mut vouched = FIRST_BATCH;
+        let mut proven_synced = FIRST_BATCH;
         while let Some(batch) = Batch::decode(&bytes, number, at) {
             apply(&batch, &path, &mut reading.index)?;
             at += batch.bytes();
-            vouched = vouched.max(batch.synced);
+            proven_synced = proven_synced.max(batch.synced);
             oldest = oldest.max(batch.oldest);
             reading.recovered.records += u64::from(batch.count);
             if at == segment.end {
@@ -153,9 +158,9 @@ pub(super) fn read<D: Disk>(
             if promised.is_some_and(|synced| synced.end > at) {
                 return Err(corrupt(&path, at, "no whole batch is there, and it was synced"));
             }
-            reading.recovered.torn = cut(&bytes, number, at, &path)?;
+            reading.recovered.torn = classify_tail(&bytes, number, at, &path)?;
             segment.end = at;
-            confirm(&file, &bytes[..at as usize], vouched.min(at))
+            rewrite_unproven(&file, &bytes[..at as usize], proven_synced.min(at))
                 .map_err(failed("write", &path))?;
         } else if at != segment.end {
             return Err(corrupt(&path, at, "no whole batch is there, and it was synced"));
@@ -172,12 +177,13 @@ pub(super) fn read<D: Disk>(
         let problem = format!("entry {index} of partition {group} is missing");
         return Err(corrupt(dir, 0, &problem));
     }
-    reading.index.settle();
+    reading.index.finish_recovery();
     collect_groups(&mut reading, disk, dir)?;
     Ok(reading)
 }
 
-/// Finds the segments in `dir` and says of all but the last where they end.
+/// Lists the segments in `dir` and validates their headers. Sets the end offset of every segment
+/// except the last.
 fn find_segments<D: Disk>(
     disk: &D,
     dir: &Path,
@@ -218,7 +224,7 @@ fn find_segments<D: Disk>(
     Ok(segments)
 }
 
-/// Takes in the records of a batch.
+/// Adds a batch's records to the index.
 fn apply(batch: &Batch<'_>, path: &Path, index: &mut Index) -> Result<()> {
     let body = batch.offset + BATCH_HEADER as u64;
     for record in record::records(batch.body) {
@@ -226,14 +232,15 @@ fn apply(batch: &Batch<'_>, path: &Path, index: &mut Index) -> Result<()> {
             corrupt(path, body + at as u64, "a record makes no sense, in a batch that does")
         })?;
         let offset = (body + record.at as u64) as u32;
-        index.apply(&record, Place::of(&record, batch.segment, offset));
+        index.apply(&record, RecordLocation::of(&record, batch.segment, offset));
     }
     Ok(())
 }
 
-/// The last segment has no whole batch at `at`: nothing more, a torn tail, or damage.
-fn cut(bytes: &[u8], number: u32, at: u64, path: &Path) -> Result<Option<Torn>> {
-    let mut end = at + segment::remains(bytes, number, at);
+/// Classifies the bytes after the last segment's valid prefix, which ends at `at`. Returns `None`
+/// for a clean end, the tail if it is torn, or an error for corruption.
+fn classify_tail(bytes: &[u8], number: u32, at: u64, path: &Path) -> Result<Option<Torn>> {
+    let mut end = at + segment::torn_length(bytes, number, at);
     for batch in segment::search(bytes, number, at) {
         if batch.synced > at {
             let problem =
@@ -246,15 +253,20 @@ fn cut(bytes: &[u8], number: u32, at: u64, path: &Path) -> Result<Option<Torn>> 
     Ok((torn.bytes > 0).then_some(torn))
 }
 
-/// Writes again what no later batch vouches for, and syncs.
-fn confirm<F: File>(file: &F, bytes: &[u8], vouched: u64) -> std::io::Result<()> {
-    file.write_at(&bytes[vouched as usize..], vouched)?;
+/// Rewrites and syncs the bytes from `proven_synced` onwards, which no later batch proves to be durable.
+fn rewrite_unproven<F: File>(file: &F, bytes: &[u8], proven_synced: u64) -> std::io::Result<()> {
+    file.write_at(&bytes[proven_synced as usize..], proven_synced)?;
     file.sync_data()
 }
 
-/// Reads the entries that count, one segment at a time so as not to hold the whole log in memory.
-fn collect_groups<D: Disk>(reading: &mut Reading<D::File>, disk: &D, dir: &Path) -> Result<()> {
-    let mut needed: BTreeMap<u32, Vec<(Place, PartitionId)>> = BTreeMap::new();
+/// Loads each group's live entries and state, one segment at a time to avoid holding the whole log
+/// in memory.
+fn collect_groups<D: Disk>(
+    reading: &mut RecoveryScan<D::File>,
+    disk: &D,
+    dir: &Path,
+) -> Result<()> {
+    let mut needed: BTreeMap<u32, Vec<(RecordLocation, PartitionId)>> = BTreeMap::new();
     for (id, group) in reading.index.groups() {
         let log = GroupLog { covered: group.covered(), ..GroupLog::default() };
         reading.recovered.groups.insert(id, log);
@@ -283,7 +295,7 @@ fn collect_groups<D: Disk>(reading: &mut Reading<D::File>, disk: &D, dir: &Path)
         }
     }
     for log in reading.recovered.groups.values_mut() {
-        // Entries that were copied forward come out of turn.
+        // Entries that were copied forward are read out of order.
         log.entries.sort_by_key(|(index, _)| *index);
     }
     Ok(())

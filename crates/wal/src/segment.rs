@@ -1,61 +1,63 @@
-//! A segment of the log: its header, and the batches behind it.
+//! The format of a log segment: a header followed by batches.
 //!
 //! ```text
-//! 0     header: magic, format, crc, number, where the segment before it ends, whose log
-//! 4096  batch: magic | crc | version, count | length | offset | segment | synced | oldest | records
+//! 0     header: magic, format, crc, number, end of the previous segment, owner
+//! 4096  batch: magic | crc | count | length | offset | segment | synced | oldest | records
 //!       batch ...
-//!       zeros: the end, so far
+//!       zeros: the current end
 //! ```
-//! A batch is what was appended by one write, and it is read back whole or not at all: its checksum
-//! covers everything in it, its own place included, so that what an earlier use of a recycled file
-//! left behind never reads as a record, wherever it lies.
 //!
-//! Each batch says up to where its segment had been synced when it was written (`synced`). That is
-//! what tells damage from a torn tail, see `recovery`.
+//! A batch is appended by one write, and is recovered entirely or not at all. Its checksum covers
+//! its contents, segment number and offset, so stale data in a recycled file never passes as a
+//! valid batch.
+//!
+//! The `synced` field records how far the segment was synced when the batch was written. `recovery`
+//! uses it to distinguish corruption from a torn tail.
 
 use super::record::array;
 use quorate_base::ids::NodeId;
 use std::path::{Path, PathBuf};
 
-/// Where a segment's first batch starts. The header has a block of its own, which no later write
-/// touches.
+/// The offset of a segment's first batch. The header has its own block, which later writes never
+/// touch.
 pub(super) const FIRST_BATCH: u64 = 4096;
 
-/// Bytes of a batch before its records.
+/// The size of a batch's header, in bytes.
 pub(super) const BATCH_HEADER: usize = 48;
 
-/// Zeros that are written behind each batch: where the next batch's header will be there is none.
+/// The number of zero bytes written after each batch. They overwrite any stale data where the next
+/// header would be.
 pub(super) const END: usize = BATCH_HEADER;
 
-/// The most bytes that a batch takes; places in a segment are `u32`.
+/// The maximum size of a batch, in bytes. Offsets within a segment must fit in a `u32`.
 pub(super) const BATCH_BYTES_MAX: usize = 1 << 30;
 
-/// A batch takes no more records once it has so many bytes. So one is never longer than this and a
-/// single record together, and what was taken for it in memory is soon given back.
-pub(super) const BATCH_BYTES_WANTED: usize = 16 << 20;
+/// The target size of a batch, in bytes. A batch exceeds it by at most one record, which bounds the
+/// write buffer's memory.
+pub(super) const BATCH_BYTES_TARGET: usize = 16 << 20;
 
-/// The version of everything below `log/`.
+/// The format version of all files in `log/`.
 const FORMAT: u32 = 1;
 
 const SEGMENT_MAGIC: [u8; 8] = *b"QUORLOG\n";
 const BATCH_MAGIC: [u8; 4] = *b"\xb5Qb\x1e";
 
-/// What a segment's first block says.
+/// The contents of a segment's first block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) number: u32,
-    /// Where the segment before this one ends, all of it synced; 0 in a log's first segment.
+    /// The offset at which the previous, fully synced segment ends, or 0 in a log's first segment.
     pub(super) previous_end: u64,
     pub(super) node: NodeId,
     pub(super) cluster: String,
 }
 
-/// Why a header is not one.
+/// The reason that a header could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum BadHeader {
-    /// It was never written, or damaged.
+    /// The header is missing or corrupt.
     Damaged(&'static str),
-    /// A newer version wrote it.
+    /// The header has an unknown format version, so a newer release wrote it.
     Format(u32),
 }
 
@@ -87,7 +89,7 @@ impl Header {
         if block[..8] != SEGMENT_MAGIC {
             return Err(Damaged("it does not start as a segment does"));
         }
-        // The checksum before the format: a flipped bit is no newer version.
+        // Verify the checksum first, so that a flipped bit is not mistaken for a newer format.
         if crc32fast::hash(&block[12..]) != u32::from_le_bytes(array(block, 8)) {
             return Err(Damaged("the checksum of its header is wrong"));
         }
@@ -110,30 +112,30 @@ impl Header {
     }
 }
 
-/// A batch as it lies in a segment.
+/// A batch of records in a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Batch<'a> {
     pub(super) segment: u32,
-    /// Where it starts in its segment.
+    /// The batch's offset in its segment.
     pub(super) offset: u64,
-    /// How many records it holds.
+    /// The number of records.
     pub(super) count: u32,
-    /// Everything before this offset of the segment had been synced when the batch was written.
+    /// The offset up to which the segment was synced when the batch was written.
     pub(super) synced: u64,
-    /// Segments below this one are not needed: what they held that still counts was copied into
-    /// this batch or written before it.
+    /// The number of the oldest segment still needed. Live records from earlier segments were
+    /// copied into this batch or a previous one.
     pub(super) oldest: u32,
-    /// The records.
+    /// The encoded records.
     pub(super) body: &'a [u8],
 }
 
 impl<'a> Batch<'a> {
-    /// Bytes of the whole batch.
+    /// Returns the batch's size in bytes, including its header.
     pub(super) fn bytes(&self) -> u64 {
         (BATCH_HEADER + self.body.len()) as u64
     }
 
-    /// Adds the batch to `frame`.
+    /// Appends the encoded batch to `frame`.
     pub(super) fn encode(&self, frame: &mut Vec<u8>) {
         assert!(self.offset + self.bytes() <= u64::from(u32::MAX), "a place in a segment is a u32");
         let start = frame.len();
@@ -151,11 +153,11 @@ impl<'a> Batch<'a> {
         frame[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
     }
 
-    /// The batch at `offset` of a segment's bytes, if a whole and undamaged one of this segment was
-    /// written just there.
+    /// Decodes the batch at `offset` in a segment's bytes. Returns `None` unless it is complete,
+    /// has a valid checksum and was written for this segment and offset.
     pub(super) fn decode(bytes: &'a [u8], segment: u32, offset: u64) -> Option<Batch<'a>> {
         let bytes = bytes.get(usize::try_from(offset).ok()?..)?;
-        if !claims(bytes, segment) || u64::from_le_bytes(array(bytes, 16)) != offset {
+        if !has_batch_header(bytes, segment) || u64::from_le_bytes(array(bytes, 16)) != offset {
             return None;
         }
         let end = BATCH_HEADER + claimed_length(bytes);
@@ -172,7 +174,7 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// The batches at or after `from` in a segment's bytes, wherever they start.
+/// Scans a segment's bytes for valid batches at any offset from `from` onwards.
 pub(super) fn search(bytes: &[u8], segment: u32, from: u64) -> impl Iterator<Item = Batch<'_>> {
     let mut at = from as usize;
     std::iter::from_fn(move || {
@@ -187,19 +189,20 @@ pub(super) fn search(bytes: &[u8], segment: u32, from: u64) -> impl Iterator<Ite
     })
 }
 
-/// How many bytes at `offset`, where no whole batch is, were meant to be one; 0 if nothing was
-/// written there.
-pub(super) fn remains(bytes: &[u8], segment: u32, offset: u64) -> u64 {
+/// Estimates the length of the torn batch at `offset`, in bytes. Returns 0 if nothing was written
+/// there.
+pub(super) fn torn_length(bytes: &[u8], segment: u32, offset: u64) -> u64 {
     let bytes = bytes.get(offset as usize..).unwrap_or_default();
-    if claims(bytes, segment) {
+    if has_batch_header(bytes, segment) {
         return (bytes.len().min(BATCH_HEADER + claimed_length(bytes))) as u64;
     }
     let end = &bytes[..bytes.len().min(END)];
     end.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1)
 }
 
-/// Whether what starts `bytes` looks like the header of a batch of this segment.
-fn claims(bytes: &[u8], segment: u32) -> bool {
+/// Returns whether `bytes` starts with a plausible batch header for `segment`, without verifying
+/// the checksum.
+fn has_batch_header(bytes: &[u8], segment: u32) -> bool {
     bytes.len() >= BATCH_HEADER
         && bytes[..4] == BATCH_MAGIC
         && u64::from_le_bytes(array(bytes, 24)) == u64::from(segment)
@@ -209,12 +212,12 @@ fn claimed_length(header: &[u8]) -> usize {
     u32::from_le_bytes(array(header, 12)) as usize
 }
 
-/// The file of a segment.
+/// Returns the path of a segment file.
 pub(super) fn path(dir: &Path, number: u32) -> PathBuf {
     dir.join(format!("{number:010}.log"))
 }
 
-/// The number of the segment whose file has this name.
+/// Parses the segment number from a file name.
 pub(super) fn number(name: &str) -> Option<u32> {
     let digits = name.strip_suffix(".log")?;
     (digits.len() == 10 && digits.bytes().all(|byte| byte.is_ascii_digit())).then_some(())?;

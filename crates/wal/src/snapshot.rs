@@ -1,19 +1,21 @@
-//! Snapshots: a partition up to an index of its log, one file each.
+//! Snapshot files, each of which holds one partition's state up to a log index.
 //!
 //! ```text
 //! header: magic | crc | format | partition | length of meta | index | meta
-//! chunk:  length | crc | bytes          as many as there are
+//! chunk:  length | crc | bytes          (repeated)
 //! footer: 0 | crc | chunks | crc of everything before the footer | magic
 //! ```
-//! What the chunks and `meta` mean is the core's business. A snapshot is written aside, synced,
-//! given its name, and its name synced: a file under its name is whole, and what is found aside
-//! when a node starts is rubbish. The log forgets what a snapshot covers only after that.
 //!
-//! The same bytes go to a follower that is too far behind: [`SnapshotReader::read_at`] at any
-//! offset, so that a transfer goes on where it was cut; [`SnapshotReceiver`] believes nothing
-//! before all of it is there and verified.
+//! The chunks and `meta` are opaque to this crate. A snapshot is written to a temporary file,
+//! synced and renamed, and then the directory is synced. A file with its final name is therefore
+//! complete, and temporary files are deleted at startup. The log may discard covered entries only
+//! after the directory sync.
+//!
+//! The same bytes are sent to a follower that lags too far. [`SnapshotReader::read_at`] reads from
+//! any offset, so an interrupted transfer can resume. [`SnapshotReceiver`] accepts the file only
+//! once it is complete and verified.
 
-use super::disk::{Disk, File, RealDisk, failed, no_room};
+use super::disk::{Disk, File, RealDisk, failed, write_failed};
 use super::record::array;
 use super::recovery::corrupt;
 use bytes::Bytes;
@@ -21,11 +23,11 @@ use quorate_base::error::{Error, Result};
 use quorate_base::ids::PartitionId;
 use std::path::{Path, PathBuf};
 
-/// The most bytes of one chunk.
+/// The maximum size of a chunk, in bytes.
 pub const CHUNK_BYTES_MAX: usize = 16 << 20;
 
-/// While a snapshot is written it is synced each time this much has been added. Its pages stand
-/// before the log's in the disk's queue, and so much is what a sync of the log may have to wait for.
+/// The number of bytes written to a snapshot between syncs. Snapshot pages can queue ahead of the
+/// log's, so this bounds the data that a log sync may wait for.
 const SYNC_EVERY: u64 = 1 << 20;
 
 const HEADER: usize = 32;
@@ -35,18 +37,18 @@ const FORMAT: u32 = 1;
 const MAGIC: [u8; 8] = *b"QUORSNP\n";
 const END_MAGIC: [u8; 8] = *b"\nSNPEND\n";
 
-/// A snapshot that is there.
+/// A complete snapshot on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// Whose.
+    /// The partition whose state the snapshot holds.
     pub partition: PartitionId,
-    /// The last entry of the partition's log that it holds.
+    /// The index of the last log entry that the snapshot includes.
     pub index: u64,
-    /// The file's length.
+    /// The file's length in bytes.
     pub bytes: u64,
 }
 
-/// The snapshots of a node.
+/// A node's snapshot directory.
 #[derive(Clone, Debug)]
 pub struct Snapshots<D: Disk = RealDisk> {
     disk: D,
@@ -54,11 +56,11 @@ pub struct Snapshots<D: Disk = RealDisk> {
 }
 
 impl<D: Disk + Clone> Snapshots<D> {
-    /// Opens the directory, makes it if there is none, and removes what was never finished.
+    /// Opens the directory, creating it if needed, and deletes unfinished snapshots.
     pub fn open(disk: D, dir: &Path) -> Result<Snapshots<D>> {
-        disk.make_dir(dir).map_err(no_room(dir, 0))?;
+        disk.make_dir(dir).map_err(write_failed(dir, 0))?;
         for name in disk.list(dir).map_err(failed("list", dir))? {
-            if name.ends_with(ASIDE) {
+            if name.ends_with(TEMP_SUFFIX) {
                 let path = dir.join(name);
                 disk.remove(&path).map_err(failed("remove", &path))?;
             }
@@ -66,13 +68,13 @@ impl<D: Disk + Clone> Snapshots<D> {
         Ok(Snapshots { disk, dir: dir.to_owned() })
     }
 
-    /// The newest snapshot of a partition.
+    /// Returns the newest snapshot of `partition`, if any.
     pub fn latest(&self, partition: PartitionId) -> Result<Option<Snapshot>> {
         let all = self.all()?;
         Ok(all.into_iter().rfind(|snapshot| snapshot.partition == partition))
     }
 
-    /// All snapshots by partition, then from old to new.
+    /// Returns all snapshots, sorted by partition and then by index.
     pub fn all(&self) -> Result<Vec<Snapshot>> {
         let mut all = Vec::new();
         for name in self.disk.list(&self.dir).map_err(failed("list", &self.dir))? {
@@ -86,8 +88,8 @@ impl<D: Disk + Clone> Snapshots<D> {
         Ok(all)
     }
 
-    /// Starts a snapshot of a partition up to `index`. `meta` is the core's: what a reader needs
-    /// before the first chunk.
+    /// Starts writing a snapshot of `partition` up to `index`. `meta` is opaque metadata that a
+    /// reader needs before the first chunk.
     pub fn create(
         &self,
         partition: PartitionId,
@@ -95,7 +97,7 @@ impl<D: Disk + Clone> Snapshots<D> {
         meta: &[u8],
     ) -> Result<SnapshotWriter<D>> {
         assert!(meta.len() <= CHUNK_BYTES_MAX, "what stands before the chunks is small");
-        let mut writer = SnapshotWriter { aside: self.aside(partition, index)?, chunks: 0 };
+        let mut writer = SnapshotWriter { temp_file: self.temp_file(partition, index)?, chunks: 0 };
         let mut header = Vec::with_capacity(HEADER + meta.len());
         header.extend_from_slice(&MAGIC);
         header.extend_from_slice(&[0; 4]);
@@ -106,29 +108,28 @@ impl<D: Disk + Clone> Snapshots<D> {
         header.extend_from_slice(meta);
         let crc = crc32fast::hash(&header[12..]);
         header[8..12].copy_from_slice(&crc.to_le_bytes());
-        writer.aside.append(&header)?;
+        writer.temp_file.append(&header)?;
         Ok(writer)
     }
 
-    /// Starts to take in a snapshot from elsewhere.
+    /// Starts receiving a snapshot from another node.
     pub fn receive(&self, partition: PartitionId, index: u64) -> Result<SnapshotReceiver<D>> {
-        Ok(SnapshotReceiver { aside: self.aside(partition, index)? })
+        Ok(SnapshotReceiver { temp_file: self.temp_file(partition, index)? })
     }
 
     /// Opens a snapshot for reading.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] when its header or footer is damaged; a chunk is verified when it is
-    /// read.
+    /// [`Error::Corrupt`] if the header or footer is damaged. Chunks are verified as they are read.
     pub fn read(&self, snapshot: &Snapshot) -> Result<SnapshotReader<D>> {
         let path = self.dir.join(name(snapshot.partition, snapshot.index));
         let reader = SnapshotReader::open(&self.disk, &path)?;
-        reader.must_be(snapshot.partition, snapshot.index)?;
+        reader.check_identity(snapshot.partition, snapshot.index)?;
         Ok(reader)
     }
 
-    /// Removes the snapshots of a partition that are older than `index`. A removal that a power cut
-    /// undoes does no harm.
+    /// Deletes the snapshots of `partition` below `index`, and returns their number. The deletion
+    /// is not synced, because an old snapshot that reappears is harmless.
     pub fn remove_older(&self, partition: PartitionId, index: u64) -> Result<usize> {
         let mut all = self.all()?;
         all.retain(|snapshot| snapshot.partition == partition && snapshot.index < index);
@@ -145,16 +146,16 @@ impl<D: Disk + Clone> Snapshots<D> {
         self.disk.remove(&path).map_err(failed("remove", &path))
     }
 
-    fn aside(&self, partition: PartitionId, index: u64) -> Result<Aside<D>> {
-        let place = self.dir.join(name(partition, index));
-        let path = self.dir.join(name(partition, index) + ASIDE);
-        let file = self.disk.create(&path).map_err(no_room(&path, 0))?;
-        Ok(Aside {
+    fn temp_file(&self, partition: PartitionId, index: u64) -> Result<TempFile<D>> {
+        let final_path = self.dir.join(name(partition, index));
+        let path = self.dir.join(name(partition, index) + TEMP_SUFFIX);
+        let file = self.disk.create(&path).map_err(write_failed(&path, 0))?;
+        Ok(TempFile {
             disk: self.disk.clone(),
             dir: self.dir.clone(),
             file,
             path,
-            place,
+            final_path,
             snapshot: Snapshot { partition, index, bytes: 0 },
             crc: crc32fast::Hasher::new(),
             synced: 0,
@@ -162,8 +163,8 @@ impl<D: Disk + Clone> Snapshots<D> {
     }
 }
 
-/// What a file is called until it is finished.
-const ASIDE: &str = ".part";
+/// The suffix of an unfinished snapshot file.
+const TEMP_SUFFIX: &str = ".part";
 
 fn name(partition: PartitionId, index: u64) -> String {
     format!("{:05}-{index:020}.snapshot", partition.0)
@@ -175,22 +176,22 @@ fn parse_name(found: &str) -> Option<(PartitionId, u64)> {
     (found == name(partition, index)).then_some((partition, index))
 }
 
-/// A file that has not got its name yet.
-struct Aside<D: Disk> {
+/// A snapshot file under its temporary name.
+struct TempFile<D: Disk> {
     disk: D,
     dir: PathBuf,
     file: D::File,
     path: PathBuf,
-    place: PathBuf,
+    final_path: PathBuf,
     snapshot: Snapshot,
     crc: crc32fast::Hasher,
     synced: u64,
 }
 
-impl<D: Disk> Aside<D> {
+impl<D: Disk> TempFile<D> {
     fn append(&mut self, bytes: &[u8]) -> Result<()> {
         let at = self.snapshot.bytes;
-        self.file.write_at(bytes, at).map_err(no_room(&self.path, bytes.len() as u64))?;
+        self.file.write_at(bytes, at).map_err(write_failed(&self.path, bytes.len() as u64))?;
         self.crc.update(bytes);
         self.snapshot.bytes += bytes.len() as u64;
         if self.snapshot.bytes >= self.synced + SYNC_EVERY {
@@ -204,14 +205,14 @@ impl<D: Disk> Aside<D> {
         self.file.sync_data().map_err(failed("sync", &self.path))
     }
 
-    fn put_in_place(mut self) -> Result<Snapshot> {
+    fn sync_and_publish(mut self) -> Result<Snapshot> {
         self.sync()?;
-        self.name()
+        self.publish()
     }
 
-    /// Gives a synced file its name.
-    fn name(self) -> Result<Snapshot> {
-        self.disk.rename(&self.path, &self.place).map_err(failed("name", &self.place))?;
+    /// Renames the synced file to its final name, and syncs the directory.
+    fn publish(self) -> Result<Snapshot> {
+        self.disk.rename(&self.path, &self.final_path).map_err(failed("name", &self.final_path))?;
         self.disk.sync_dir(&self.dir).map_err(failed("sync", &self.dir))?;
         Ok(self.snapshot)
     }
@@ -221,69 +222,69 @@ impl<D: Disk> Aside<D> {
     }
 }
 
-/// A snapshot that is being written. It counts for nothing before [`SnapshotWriter::finish`].
+/// A snapshot being written. Recovery ignores it until [`SnapshotWriter::finish`] is called.
 pub struct SnapshotWriter<D: Disk = RealDisk> {
-    aside: Aside<D>,
+    temp_file: TempFile<D>,
     chunks: u64,
 }
 
 impl<D: Disk> SnapshotWriter<D> {
-    /// Adds a chunk: not empty, at most [`CHUNK_BYTES_MAX`] bytes.
+    /// Appends a chunk, which must have between 1 and [`CHUNK_BYTES_MAX`] bytes.
     ///
     /// # Errors
-    /// [`Error::Full`]. A snapshot that failed is abandoned; nothing depends on it.
+    /// [`Error::DiskFull`] if the disk is full. The caller can safely abandon a failed snapshot.
     pub fn append(&mut self, chunk: &[u8]) -> Result<()> {
         assert!(!chunk.is_empty() && chunk.len() <= CHUNK_BYTES_MAX, "chunks are cut to size");
         let mut header = [0; CHUNK_HEADER];
         header[..4].copy_from_slice(&(chunk.len() as u32).to_le_bytes());
         header[4..].copy_from_slice(&chunk_crc(self.chunks, chunk).to_le_bytes());
-        self.aside.append(&header)?;
-        self.aside.append(chunk)?;
+        self.temp_file.append(&header)?;
+        self.temp_file.append(chunk)?;
         self.chunks += 1;
         Ok(())
     }
 
-    /// How many bytes the file has so far.
+    /// Returns the number of bytes written so far.
     pub fn bytes(&self) -> u64 {
-        self.aside.snapshot.bytes
+        self.temp_file.snapshot.bytes
     }
 
-    /// Makes it a snapshot that survives a power cut.
+    /// Completes the snapshot and makes it durable under its final name.
     pub fn finish(self) -> Result<Snapshot> {
-        self.seal()?.name()
+        self.seal()?.publish()
     }
 
-    /// Writes the end and syncs the file: what is left to do is to name it.
+    /// Writes the footer and syncs the file, without renaming it yet.
     pub fn seal(mut self) -> Result<Sealed<D>> {
-        let whole = self.aside.crc.clone().finalize();
+        let whole = self.temp_file.crc.clone().finalize();
         let mut footer = [0; FOOTER];
         footer[8..16].copy_from_slice(&self.chunks.to_le_bytes());
         footer[16..20].copy_from_slice(&whole.to_le_bytes());
         footer[24..].copy_from_slice(&END_MAGIC);
         let crc = crc32fast::hash(&footer[8..]);
         footer[4..8].copy_from_slice(&crc.to_le_bytes());
-        self.aside.append(&footer)?;
-        self.aside.sync()?;
-        Ok(Sealed(self.aside))
+        self.temp_file.append(&footer)?;
+        self.temp_file.sync()?;
+        Ok(Sealed(self.temp_file))
     }
 
-    /// Gives it up.
+    /// Deletes the unfinished file.
     pub fn abandon(self) -> Result<()> {
-        self.aside.abandon()
+        self.temp_file.abandon()
     }
 }
 
-/// A snapshot that is whole and durable and has no name yet: what a crash leaves of it is removed.
-pub struct Sealed<D: Disk = RealDisk>(Aside<D>);
+/// A complete, synced snapshot that still has its temporary name. After a crash it is deleted.
+pub struct Sealed<D: Disk = RealDisk>(TempFile<D>);
 
 impl<D: Disk> Sealed<D> {
-    /// Makes it a snapshot that survives a power cut.
-    pub fn name(self) -> Result<Snapshot> {
-        self.0.name()
+    /// Makes the snapshot durable under its final name.
+    pub fn publish(self) -> Result<Snapshot> {
+        self.0.publish()
     }
 }
 
-/// A chunk's checksum covers its number, so that chunks that change places are noticed.
+/// Returns a chunk's checksum, which includes its number so that reordered chunks are detected.
 fn chunk_crc(number: u64, chunk: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&number.to_le_bytes());
@@ -291,53 +292,54 @@ fn chunk_crc(number: u64, chunk: &[u8]) -> u32 {
     crc.finalize()
 }
 
-/// A snapshot that comes from another node, in pieces.
+/// A snapshot being received from another node, in pieces.
 pub struct SnapshotReceiver<D: Disk = RealDisk> {
-    aside: Aside<D>,
+    temp_file: TempFile<D>,
 }
 
 impl<D: Disk + Clone> SnapshotReceiver<D> {
-    /// How much has arrived: where the next piece must start.
+    /// Returns the number of bytes received, which is the offset of the next piece.
     pub fn offset(&self) -> u64 {
-        self.aside.snapshot.bytes
+        self.temp_file.snapshot.bytes
     }
 
-    /// Takes a piece that starts at `offset`. One that does not start at
-    /// [`SnapshotReceiver::offset`] (a repetition, or after a loss) is left alone, and the answer is
-    /// `false`.
+    /// Appends a piece that starts at `offset`. Ignores the piece and returns `false` if `offset`
+    /// differs from [`SnapshotReceiver::offset`], as after a duplicated or lost piece.
     pub fn append(&mut self, offset: u64, bytes: &[u8]) -> Result<bool> {
         let fits = offset == self.offset();
         if fits {
-            self.aside.append(bytes)?;
+            self.temp_file.append(bytes)?;
         }
         Ok(fits)
     }
 
-    /// All has arrived: verifies it and makes it a snapshot that survives a power cut.
+    /// Verifies the fully received file and makes it durable under its final name.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] when it is not what it should be. It is removed then, to be sent again.
+    /// [`Error::Corrupt`] if verification fails. The file is then deleted and must be sent again.
     pub fn finish(self) -> Result<Snapshot> {
-        let Snapshot { partition, index, .. } = self.aside.snapshot;
-        let verdict = SnapshotReader::open(&self.aside.disk, &self.aside.path)
-            .and_then(|reader| reader.must_be(partition, index).and_then(|()| reader.verify()));
-        match verdict {
-            Ok(()) => self.aside.put_in_place(),
+        let Snapshot { partition, index, .. } = self.temp_file.snapshot;
+        let verified =
+            SnapshotReader::open(&self.temp_file.disk, &self.temp_file.path).and_then(|reader| {
+                reader.check_identity(partition, index).and_then(|()| reader.verify())
+            });
+        match verified {
+            Ok(()) => self.temp_file.sync_and_publish(),
             Err(error) => {
-                // What cannot be removed now is removed at the next start.
-                let _ = self.aside.abandon();
+                // If the deletion fails, the next startup retries it.
+                let _ = self.temp_file.abandon();
                 Err(error)
             }
         }
     }
 
-    /// Gives it up.
+    /// Deletes the unfinished file.
     pub fn abandon(self) -> Result<()> {
-        self.aside.abandon()
+        self.temp_file.abandon()
     }
 }
 
-/// A snapshot that is being read.
+/// A snapshot opened for reading.
 pub struct SnapshotReader<D: Disk = RealDisk> {
     file: D::File,
     path: PathBuf,
@@ -345,8 +347,8 @@ pub struct SnapshotReader<D: Disk = RealDisk> {
     meta: Bytes,
     chunks: u64,
     /// The checksum of everything before the footer.
-    whole: u32,
-    /// Where the next chunk starts, and its number.
+    file_crc: u32,
+    /// The offset and number of the next chunk.
     next: (u64, u64),
 }
 
@@ -395,12 +397,12 @@ impl<D: Disk> SnapshotReader<D> {
             snapshot: Snapshot { partition: PartitionId(partition), index, bytes },
             meta,
             chunks: u64::from_le_bytes(array(&footer, 8)),
-            whole: u32::from_le_bytes(array(&footer, 16)),
+            file_crc: u32::from_le_bytes(array(&footer, 16)),
             next: (first, 0),
         })
     }
 
-    fn must_be(&self, partition: PartitionId, index: u64) -> Result<()> {
+    fn check_identity(&self, partition: PartitionId, index: u64) -> Result<()> {
         let found = &self.snapshot;
         if (found.partition, found.index) == (partition, index) {
             return Ok(());
@@ -410,17 +412,17 @@ impl<D: Disk> SnapshotReader<D> {
         Err(corrupt(&self.path, 16, &problem))
     }
 
-    /// What it is a snapshot of.
+    /// Returns the snapshot's partition, index and size.
     pub fn snapshot(&self) -> Snapshot {
         self.snapshot
     }
 
-    /// What the core put before the chunks.
+    /// Returns the opaque metadata from the header.
     pub fn meta(&self) -> &Bytes {
         &self.meta
     }
 
-    /// The next chunk, verified; `None` after the last one.
+    /// Reads and verifies the next chunk. Returns `None` after the last one.
     pub fn next_chunk(&mut self) -> Result<Option<Vec<u8>>> {
         let (at, number) = self.next;
         if number == self.chunks {
@@ -448,19 +450,19 @@ impl<D: Disk> SnapshotReader<D> {
         Ok(Some(chunk))
     }
 
-    /// What the core found wrong in a chunk that its checksum vouches for: an error that names
-    /// the file, and where its next chunk would begin.
+    /// Builds a corruption error for a chunk that passed its checksum but that the caller could not
+    /// decode. The error names the file and the offset of the next chunk.
     pub fn damaged(&self, problem: &str) -> Error {
         corrupt(&self.path, self.next.0, problem)
     }
 
-    /// The file's bytes from `offset` on, at most `length`: to be sent elsewhere as they are.
+    /// Reads up to `length` raw bytes from `offset`, for transfer to another node.
     pub fn read_at(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
         let end = self.snapshot.bytes.min(offset.saturating_add(length as u64));
         self.file.read_range(offset, end).map_err(failed("read", &self.path))
     }
 
-    /// Reads all of it and compares with the checksum.
+    /// Reads the whole file and verifies its checksum.
     pub fn verify(&self) -> Result<()> {
         let mut crc = crc32fast::Hasher::new();
         let mut at = 0;
@@ -472,18 +474,18 @@ impl<D: Disk> SnapshotReader<D> {
             crc.update(&bytes);
             at += bytes.len() as u64;
         }
-        if at == self.end() && crc.finalize() == self.whole {
+        if at == self.end() && crc.finalize() == self.file_crc {
             return Ok(());
         }
         Err(corrupt(&self.path, 0, "the checksum of the whole file is wrong"))
     }
 
-    /// Where the footer starts.
+    /// Returns the offset of the footer.
     fn end(&self) -> u64 {
         self.snapshot.bytes - FOOTER as u64
     }
 
-    /// Bytes before the footer.
+    /// Reads the bytes in `from..to`, stopping at the footer.
     fn range(&self, from: u64, to: u64) -> Result<Vec<u8>> {
         self.file.read_range(from, to.min(self.end())).map_err(failed("read", &self.path))
     }

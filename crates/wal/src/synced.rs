@@ -1,12 +1,14 @@
-//! How far the log was synced last: a few bytes beside the log's folder.
+//! The sync marker: a small file next to the log directory that records the position of the last
+//! sync.
 //!
-//! Damage to the last batch that was synced looks like a write that the power cut off, unless
-//! something else remembers that it was synced. So each sync is followed by a note of where it ended.
-//! The note itself is not synced, for the next write would wait for that: it is exact where the
-//! process alone died, and where the machine went down it is as old as the kernel let it become. An
-//! old note proves less, and nothing wrong.
+//! Without it, corruption in the last synced batch would look like a write torn by a power loss.
+//! The marker is therefore updated after every sync.
+//!
+//! The marker itself is not synced, because that would delay the next write. It is exact after a
+//! process crash, but may be stale after a machine crash. A stale marker detects less corruption,
+//! but never causes a false report.
 
-use super::disk::{Disk, File, failed, no_room};
+use super::disk::{Disk, File, failed, write_failed};
 use super::record::array;
 use quorate_base::error::Result;
 use std::path::{Path, PathBuf};
@@ -14,15 +16,15 @@ use std::path::{Path, PathBuf};
 const MAGIC: [u8; 8] = *b"QUORSYN\n";
 const BYTES: usize = 24;
 
-/// A place in the log up to which all of it was synced.
+/// A position up to which the whole log is synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SyncedTo {
     pub(super) segment: u32,
     pub(super) end: u64,
 }
 
-/// The file.
-pub(super) struct SyncedFile<F> {
+/// The open sync marker file.
+pub(super) struct SyncMarker<F> {
     file: F,
     path: PathBuf,
 }
@@ -38,7 +40,7 @@ impl SyncedTo {
         bytes
     }
 
-    /// The place, unless the bytes are torn or were never written.
+    /// Decodes a position. Returns `None` if the bytes are torn or were never written.
     fn decode(bytes: &[u8]) -> Option<SyncedTo> {
         let whole = bytes.len() == BYTES
             && bytes[..8] == MAGIC
@@ -50,23 +52,23 @@ impl SyncedTo {
     }
 }
 
-impl<F: File> SyncedFile<F> {
-    /// Opens the file, making it if there is none, and reads what it says.
+impl<F: File> SyncMarker<F> {
+    /// Opens or creates the file, and returns it with the position that it records, if any.
     pub(super) fn open<D: Disk<File = F>>(
         disk: &D,
         path: &Path,
-    ) -> Result<(SyncedFile<F>, Option<SyncedTo>)> {
-        // One that cannot be opened counts as missing.
+    ) -> Result<(SyncMarker<F>, Option<SyncedTo>)> {
+        // A file that cannot be opened is treated as missing.
         let file = match disk.open(path) {
             Ok(file) => file,
-            Err(_) => disk.create(path).map_err(no_room(path, BYTES as u64))?,
+            Err(_) => disk.create(path).map_err(write_failed(path, BYTES as u64))?,
         };
         let bytes = file.read_range(0, BYTES as u64).map_err(failed("read", path))?;
-        Ok((SyncedFile { file, path: path.to_owned() }, SyncedTo::decode(&bytes)))
+        Ok((SyncMarker { file, path: path.to_owned() }, SyncedTo::decode(&bytes)))
     }
 
-    /// Notes how far the log is synced.
-    pub(super) fn note(&self, to: SyncedTo) -> Result<()> {
-        self.file.write_at(&to.encode(), 0).map_err(no_room(&self.path, BYTES as u64))
+    /// Writes the synced position to the file, without syncing it.
+    pub(super) fn write(&self, to: SyncedTo) -> Result<()> {
+        self.file.write_at(&to.encode(), 0).map_err(write_failed(&self.path, BYTES as u64))
     }
 }

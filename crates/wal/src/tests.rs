@@ -1,8 +1,10 @@
-//! Golden scripts: the life of a log as a story.
+//! Golden tests for the log.
 //!
-//! `write` appends records as one batch, in words: `1/5/x` is entry 5 of partition 1, `1/term/2` its
-//! state, and so `1/covered/5` and `1/reset/9`. `look` shows what the segments hold, `open` what a start
-//! finds. `flip`, `tear`, `remove` damage a segment at a byte.
+//! - `write` appends records as one batch. `1/5/x` is entry 5 of partition 1 with the payload `x`,
+//!   and `1/term/2` is its state. `1/covered/5` and `1/reset/9` record snapshots.
+//! - `look` prints the contents of the segments.
+//! - `open` restarts the log and prints the recovered state.
+//! - `flip` and `tear` damage a segment at a byte offset, and `remove` deletes a segment.
 
 use super::faulty::FaultyDisk;
 use super::segment::{self, FIRST_BATCH};
@@ -51,7 +53,7 @@ impl Runner for Script {
                 let collected = self.log()?.collect()?;
                 let dropped = usize::from(collected.dropped);
                 writeln!(out, "{dropped} dropped, {} copied", collected.copied)?;
-                for (group, bytes) in collected.held_by {
+                for (group, bytes) in collected.pinned_by {
                     writeln!(out, "partition {group} needs {bytes} bytes")?;
                 }
             }
@@ -148,7 +150,8 @@ fn show(recovered: &Recovered, out: &mut String) -> std::fmt::Result {
     Ok(())
 }
 
-/// `1/5/x`, `1/term/2`, `1/covered/5`, `1/reset/9`; `1/5/x/700` is an entry of 700 bytes.
+/// Parses one record: `1/5/x`, `1/term/2`, `1/covered/5` or `1/reset/9`. `1/5/x/700` is an entry of
+/// 700 bytes.
 fn read(word: &str, records: &mut Records) -> Outcome<()> {
     let mut parts = word.split('/');
     let group = PartitionId(parse(parts.next())?);
@@ -172,7 +175,7 @@ fn parse<T: FromStr<Err: std::error::Error + 'static>>(word: Option<&str>) -> Ou
 
 #[test]
 fn scripts() {
-    let folder = PathBuf::from("tests/scripts/storage");
+    let folder = PathBuf::from("tests/golden/storage");
     for script in ["truncation", "torn_tail", "damage", "collection"] {
         let mut runner = Script { disk: FaultyDisk::new(0), log: None };
         goldenscript::run(&mut runner, folder.join(script)).expect(script);
@@ -180,7 +183,7 @@ fn scripts() {
 }
 
 #[test]
-fn errors_name_what_an_operator_looks_for() {
+fn errors_include_file_and_position() {
     let file = PathBuf::from("/log/0000000001.log");
     let corrupt = Error::Corrupt(quorate_base::error::Corrupt {
         file: file.clone(),
@@ -189,6 +192,6 @@ fn errors_name_what_an_operator_looks_for() {
     });
     assert_eq!(corrupt.to_string(), "/log/0000000001.log is damaged at byte 4096: a reason");
     let cause = std::io::Error::other("no space");
-    let full = Error::Full(quorate_base::error::Full { file, needed: 12, cause });
+    let full = Error::DiskFull(quorate_base::error::DiskFull { file, needed: 12, cause });
     assert_eq!(full.to_string(), "no room for 12 more bytes of /log/0000000001.log: no space");
 }

@@ -1,131 +1,144 @@
 //! The packets that nodes exchange, and their MessagePack encoding.
 //!
-//! Most packets wrap a message of a core unchanged. The Peer actor frames them and chooses which of
-//! a link's two connections carries each.
+//! Most packets wrap a message of a core unchanged: raft, the commit protocol, pub/sub or link
+//! management. The Peer actor frames the packets and chooses which of a link's two connections
+//! carries each.
+//!
+//! ```text
+//!  sender:    Packet ─▶ encode ─▶ frame ─▶ TCP
+//!  receiver:  TCP ─▶ frame ─▶ decode ─▶ Packet::check ─▶ actor
+//! ```
+//!
+//! The cores use ids from packets as indexes, and increment terms and clocks. [`Packet::check`]
+//! therefore validates these values first. For example, a [`Packet::Leads`] for partition 99 in a
+//! cluster of 12 partitions closes the link instead of reaching a core.
 
 #![forbid(unsafe_code)]
 
-use quorate_acl::lease::UsersNews;
+use quorate_acl::lease::UsersGossip;
 use quorate_base::ids::Term;
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::link::BusyStamp;
 use quorate_cluster::topology::Placement;
-use quorate_pubsub::Posted;
-use quorate_pubsub::announcements::Announcement;
+use quorate_pubsub::PublishedMessage;
+use quorate_pubsub::updates::SubscriptionUpdate;
 use quorate_store::waiters::Waiter;
 use quorate_txn::protocol::{ToCoordinator, ToPartition};
 use serde::{Deserialize, Serialize};
 
-/// One packet.
+/// A message from one node to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Packet {
-    /// The first packet either way.
+    /// The first packet in each direction.
     Hello(Hello),
-    /// The other side is not accepted. Why is said in this node's log, and to no stranger. The
-    /// stream ends with it.
+    /// The handshake is rejected, and the stream closes. The reason is only logged locally, so an
+    /// unauthenticated peer learns nothing.
     Refused,
-    /// The nonce of the receiver's dial, on the stream that the sender dialled. Is it yours?
+    /// Echoes the nonce of an incoming dial, on the stream that the sender dialled. The receiver
+    /// checks whether the nonce is its own.
     Claim(u64),
-    /// The answer to a `Claim`.
-    Yours(u64, bool),
-    /// The sender has met all nodes.
+    /// The response to a `Claim`: the nonce, and whether it belongs to the responding node.
+    ClaimReply(u64, bool),
+    /// The sender is connected to all nodes.
     Ready,
     /// Operations for partitions that the receiver serves.
     Execute {
-        /// Names the request on this link. A ping can revoke it by this id.
+        /// The id of the request on this link. A ping can revoke the request by this id.
         id: u64,
         /// The operations.
         batch: Batch,
     },
-    /// The answer to an `Execute`.
+    /// The response to an `Execute`.
     Executed {
-        /// Its id.
+        /// The id of the request.
         id: u64,
-        /// The replies: fewer than operations if they grew too large.
+        /// The replies. There are fewer replies than operations if they grew too large.
         replies: Replies,
     },
-    /// A piece of an `Execute` or `Executed` that is long. Pieces of one packet come in order, and
-    /// anything else may come between them.
-    Piece {
-        /// Names the packet on this stream.
+    /// A chunk of a large `Execute` or `Executed`. The chunks of one packet arrive in order, but
+    /// other packets may come between them.
+    Chunk {
+        /// The id of the chunked packet on this stream.
         number: u64,
-        /// Its next bytes.
+        /// The next bytes of the packet.
         bytes: serde_bytes::ByteBuf,
-        /// Whether they are the last.
+        /// Whether this is the last chunk.
         last: bool,
     },
     /// A message of the commit protocol for a partition. A prepare needs a proof of freshness.
     Partition(PartitionId, ToPartition, Option<FreshnessProof>),
     /// A message of the commit protocol for the Coordinator.
     Coordinator(ToCoordinator),
-    /// A message of the commit protocol for a node that the sender does not reach. The receiver
-    /// passes it on if it does, as if it were its own.
+    /// A message of the commit protocol for a node that the sender cannot reach. The receiver
+    /// forwards it as its own, if it can reach that node.
     Relay(NodeId, Relayed),
-    /// Messages between replicas, opaque here, each for its partition.
+    /// Raft messages, each with its partition. They are opaque to this crate.
     Raft(Vec<(PartitionId, serde_bytes::ByteBuf)>),
-    /// The node leads the partition, in this term. It says so itself, or the sender corrects the receiver.
+    /// The given node leads the partition in this term. Sent by the leader itself, or by a node
+    /// that corrects the receiver's stale routing.
     Leads(PartitionId, NodeId, Term),
-    /// A word about a snapshot that is streamed.
+    /// A message of a snapshot transfer.
     Transfer(Transfer),
-    /// The node's replicas of these partitions are of these generations: those of earlier ones have
-    /// lost what they acknowledged.
+    /// The current generations of the sender's replicas of these partitions. Earlier generations
+    /// have lost writes that they acknowledged.
     Replicas(Vec<(PartitionId, u32)>),
-    /// The node's replicas of these partitions can verify what they acknowledged, as they could
-    /// not before.
+    /// The sender's replicas of these partitions are now verified: they are known to hold all
+    /// writes that they acknowledged.
     Verified(Vec<PartitionId>),
-    /// What these clients of the receiver wait for has come.
+    /// Wakes blocked clients of the receiver, because the data that they wait for has arrived.
     Wake(Vec<Waiter>),
-    /// How many clients of an arbiter of the sender subscribe to some topics.
-    Announced(Announcement),
-    /// All arbiters of the sender know what this one of the receiver has announced, up to this number.
-    Known {
-        /// The arbiter.
-        arbiter: u16,
-        /// The announcement's number.
+    /// The subscriber counts of one worker thread of the sender.
+    SubscriptionUpdate(SubscriptionUpdate),
+    /// Acknowledges subscription updates: all worker threads of the sender have processed them.
+    SubscriptionAck {
+        /// The receiver's worker thread that sent the updates.
+        worker: u16,
+        /// The sequence number of the last acknowledged update.
         number: u64,
     },
-    /// Messages for clients of the receiver.
+    /// A batch of published messages for clients of the receiver.
     Published {
-        /// The arbiter of the sender that they come from.
-        arbiter: u16,
-        /// Counts what it sends to the receiver.
+        /// The sender's worker thread that published the messages.
+        worker: u16,
+        /// The sequence number of the batch, counted per sending worker thread and destination
+        /// node.
         number: u64,
-        /// The arbiters that any of them is for.
-        arbiters: u64,
-        /// The messages, as [`quorate_pubsub::Post`] has them.
+        /// A bitmask of the destination worker threads of all messages.
+        workers: u64,
+        /// The messages, in the format of [`quorate_pubsub::Post`].
         bytes: serde_bytes::ByteBuf,
     },
-    /// They have arrived.
-    Arrived {
-        /// The arbiter of the receiver that has sent them.
-        arbiter: u16,
-        /// Their number.
+    /// Acknowledges a `Published` batch.
+    PublishAck {
+        /// The receiver's worker thread that sent the batch.
+        worker: u16,
+        /// The sequence number of the batch.
         number: u64,
     },
-    /// Are you there? Sent regularly.
+    /// A periodic liveness probe.
     Ping {
-        /// Counts the pings of a link.
+        /// The sequence number of the ping on this link.
         number: u64,
-        /// The number of the last pong that came.
+        /// The number of the last pong that the sender received.
         seen: u64,
         /// The id of the last request that the sender may have abandoned, or 0.
         abandoned: u64,
-        /// The stamp of the last [`Packet::Busy`] that made the sender wait longer.
+        /// The timestamp of the last [`Packet::Busy`] that extended the sender's timeout.
         busy: Option<BusyStamp>,
     },
-    /// The answer, with the same number.
+    /// The response to the ping with this number.
     Pong(u64),
-    /// Long work keeps the node from answering.
+    /// The sender cannot respond because it is running a long command.
     Busy(BusyStamp),
-    /// Which users the sender has: twice a second, and when they change.
-    Users(Box<UsersNews>),
+    /// The state of the sender's ACL users. Sent twice a second and after every change.
+    Users(Box<UsersGossip>),
     /// Traffic for the data connection, sent with each ping.
     Keepalive,
 }
 
-/// The data from which a receiver decides whether a prepare's coordinator still waits for the vote.
+/// The data from which a receiver decides whether a prepare's Coordinator still waits for the vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FreshnessProof {
     /// The request's id on this link. A ping can revoke the prepare by this id.
@@ -134,18 +147,18 @@ pub struct FreshnessProof {
     pub term: Term,
 }
 
-/// What is passed on for another node.
+/// A message that a third node forwards.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Relayed {
-    /// For a partition that the receiver leads.
+    /// A message for a partition that the destination node leads.
     Partition(PartitionId, ToPartition),
-    /// For its Coordinator.
+    /// A message for the destination node's Coordinator.
     Coordinator(ToCoordinator),
 }
 
 impl Relayed {
-    /// What to ask others to pass on of a packet: nothing, unless it is a message that may go by way
-    /// of a third node.
+    /// Returns the message to forward through other nodes, or `None` if the packet must not be
+    /// relayed.
     pub fn of(packet: &Packet, is_replicated: impl Fn(PartitionId) -> bool) -> Option<Relayed> {
         match packet {
             Packet::Partition(to, message, _) if message.may_be_relayed(*to, is_replicated) => {
@@ -168,26 +181,28 @@ impl From<Relayed> for Packet {
     }
 }
 
-/// No group comes to so many terms: one a millisecond for 34 years.
+/// The upper bound on a plausible term: one election per millisecond for 34 years.
 const TERM_MAX: u64 = 1 << 40;
 
-/// No Lamport clock comes so far: a tick a nanosecond for 146 years. What follows is counted on.
+/// The upper bound on a plausible Lamport time: one tick per nanosecond for 146 years. It leaves
+/// room to keep counting without overflow.
 const TIME_MAX: u64 = 1 << 62;
 
-/// What a node knows of its cluster, to check what another node says.
+/// The cluster layout against which an incoming packet is validated.
 #[derive(Clone, Copy, Debug)]
-pub struct Extent<'a> {
-    /// Who sends.
+pub struct PacketBounds<'a> {
+    /// The sender of the packet.
     pub from: NodeId,
     /// The nodes that hold each partition.
     pub placement: &'a Placement,
-    /// How many numbers there are behind those, of partitions that any copy answers for.
-    pub shared: usize,
-    /// The nodes, in order.
+    /// The number of virtual partition ids that follow the stored partitions. They address eventual
+    /// tables, for which any replica can respond.
+    pub virtual_partitions: usize,
+    /// All node ids, sorted.
     pub nodes: &'a [NodeId],
 }
 
-impl Extent<'_> {
+impl PacketBounds<'_> {
     fn partition(&self, id: PartitionId) -> Result<(), String> {
         match id.index() < self.placement.len() {
             true => Ok(()),
@@ -195,9 +210,9 @@ impl Extent<'_> {
         }
     }
 
-    /// One that operations may be asked of.
-    fn asked_for(&self, id: PartitionId) -> Result<(), String> {
-        match id.index() < self.placement.len() + self.shared {
+    /// Checks that operations may be addressed to this partition id, which may be virtual.
+    fn addressable_partition(&self, id: PartitionId) -> Result<(), String> {
+        match id.index() < self.placement.len() + self.virtual_partitions {
             true => Ok(()),
             false => self.partition(id),
         }
@@ -257,19 +272,19 @@ impl Extent<'_> {
 
     fn message_to_partition(&self, message: &ToPartition) -> Result<(), String> {
         let txn = match message {
-            ToPartition::Refer(referral) => {
-                Extent::time(referral.time)?;
+            ToPartition::FollowerRead(referral) => {
+                PacketBounds::time(referral.time)?;
                 referral.lock.txn
             }
             ToPartition::Busy { txn } => *txn,
             ToPartition::Lock(lock) | ToPartition::Extend(lock, _) => {
                 self.node(lock.age.node)?;
-                Extent::time(lock.age.time)?;
+                PacketBounds::time(lock.age.time)?;
                 lock.txn
             }
             ToPartition::Prepare(prepare) => {
                 self.node(prepare.age.node)?;
-                Extent::time(prepare.age.time)?;
+                PacketBounds::time(prepare.age.time)?;
                 self.partition(prepare.primary)?;
                 self.partitions(&prepare.participants)?;
                 prepare.txn
@@ -278,15 +293,16 @@ impl Extent<'_> {
                 self.partition(decide.primary)?;
                 decide.txn
             }
-            ToPartition::Resolve { txn, asker, .. } | ToPartition::Inquire { txn, asker } => {
-                self.partition(*asker)?;
+            ToPartition::Resolve { txn, requester, .. }
+            | ToPartition::QueryStatus { txn, requester } => {
+                self.partition(*requester)?;
                 *txn
             }
-            ToPartition::Poll { txn, asker } => {
-                self.partitions(asker)?;
+            ToPartition::Poll { txn, requester } => {
+                self.partitions(requester)?;
                 *txn
             }
-            ToPartition::Knows { txn, from, .. } | ToPartition::Polled { txn, from, .. } => {
+            ToPartition::Status { txn, from, .. } | ToPartition::Polled { txn, from, .. } => {
                 self.partition(*from)?;
                 *txn
             }
@@ -300,7 +316,7 @@ impl Extent<'_> {
             }
             ToPartition::Confirm { txn, .. }
             | ToPartition::Lost { txn }
-            | ToPartition::CoordinatorKnows { txn, .. } => *txn,
+            | ToPartition::CoordinatorStatus { txn, .. } => *txn,
         };
         self.node(txn.node)
     }
@@ -309,35 +325,36 @@ impl Extent<'_> {
         match message {
             ToCoordinator::Granted { partition, time, .. }
             | ToCoordinator::Voted { partition, time, .. } => {
-                Extent::time(*time)?;
+                PacketBounds::time(*time)?;
                 self.partition(*partition)
             }
-            ToCoordinator::NotLed { partition, .. }
+            ToCoordinator::NotLeader { partition, .. }
             | ToCoordinator::Pending { partition, .. }
             | ToCoordinator::Confirmed { partition, .. }
-            | ToCoordinator::Inquire { asker: partition, .. } => self.partition(*partition),
+            | ToCoordinator::QueryStatus { requester: partition, .. } => self.partition(*partition),
             ToCoordinator::Changed { .. }
             | ToCoordinator::Stuck { .. }
             | ToCoordinator::Busy { .. }
-            | ToCoordinator::Full { .. }
-            | ToCoordinator::Lengthy { .. }
+            | ToCoordinator::OutOfMemory { .. }
+            | ToCoordinator::LargeReplies { .. }
             | ToCoordinator::Expiring { .. }
             | ToCoordinator::Decided { .. }
-            | ToCoordinator::TooMuch { .. }
+            | ToCoordinator::CostLimit { .. }
             | ToCoordinator::Wound { .. } => Ok(()),
         }
     }
 }
 
 impl Packet {
-    /// Checks every partition, node, term and time that a packet names.
+    /// Validates the partitions, nodes, terms and times in a packet.
     ///
     /// # Errors
-    /// What there is not, in words for this node's log: the sender is to be cut off.
-    pub fn check(&self, extent: &Extent<'_>) -> Result<(), String> {
+    /// Returns a log message that describes the invalid value. The caller must disconnect the
+    /// sender.
+    pub fn check(&self, extent: &PacketBounds<'_>) -> Result<(), String> {
         match self {
             Packet::Execute { batch, .. } => {
-                batch.heads().try_for_each(|head| extent.asked_for(head.partition))
+                batch.heads().try_for_each(|head| extent.addressable_partition(head.partition))
             }
             Packet::Partition(id, message, _) => {
                 extent.partition(*id)?;
@@ -351,7 +368,7 @@ impl Packet {
             Packet::Raft(messages) => extent.partitions(messages.iter().map(|(id, _)| id)),
             Packet::Leads(id, node, term) => {
                 extent.holds(*id, *node)?;
-                Extent::term(*term)
+                PacketBounds::term(*term)
             }
             Packet::Transfer(transfer) => extent.partition(transfer.partition()),
             Packet::Replicas(generations) => {
@@ -361,22 +378,22 @@ impl Packet {
             Packet::Wake(waiters) => waiters.iter().try_for_each(|waiter| extent.node(waiter.node)),
             Packet::Published { bytes, .. } => {
                 let mut rest = &bytes[..];
-                while Posted::take(&mut rest).is_some() {}
+                while PublishedMessage::take(&mut rest).is_some() {}
                 match rest.is_empty() {
                     true => Ok(()),
                     false => Err("it publishes what is no message".to_owned()),
                 }
             }
-            Packet::Announced(_)
-            | Packet::Known { .. }
-            | Packet::Arrived { .. }
+            Packet::SubscriptionUpdate(_)
+            | Packet::SubscriptionAck { .. }
+            | Packet::PublishAck { .. }
             | Packet::Hello(_)
             | Packet::Refused
             | Packet::Claim(_)
-            | Packet::Yours(..)
+            | Packet::ClaimReply(..)
             | Packet::Ready
-            // What it is a piece of is checked when it is whole.
-            | Packet::Piece { .. }
+            // A chunked packet is validated after reassembly.
+            | Packet::Chunk { .. }
             | Packet::Executed { .. }
             | Packet::Ping { .. }
             | Packet::Pong(_)
@@ -387,53 +404,54 @@ impl Packet {
     }
 }
 
-/// The words of streaming a snapshot. Each names what it is about; any of them may be lost.
+/// The messages of a snapshot transfer. Any of them may be lost, so each identifies its snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Transfer {
-    /// There is a snapshot that the receiver needs. It says from where on it wants it.
+    /// Offers a snapshot that the receiver needs. The receiver responds with the offset at which to
+    /// start.
     Offer {
-        /// Of which partition.
+        /// The partition.
         partition: PartitionId,
-        /// Up to which entry.
+        /// The index of the last log entry in the snapshot.
         index: u64,
-        /// The length of its file.
+        /// The size of the snapshot file, in bytes.
         bytes: u64,
-        /// The group's message that goes with it, opaque here.
+        /// The accompanying raft message, opaque to this crate.
         message: serde_bytes::ByteBuf,
     },
-    /// The receiver has what lies before this offset.
+    /// Requests the file from this offset on. The requesting node has all earlier bytes.
     Want {
-        /// Of which partition.
+        /// The partition.
         partition: PartitionId,
-        /// Up to which entry.
+        /// The index of the last log entry in the snapshot.
         index: u64,
-        /// How much of the file is there.
+        /// The number of bytes received so far.
         offset: u64,
     },
-    /// A piece of the file.
+    /// A chunk of the file.
     Piece {
-        /// Of which partition.
+        /// The partition.
         partition: PartitionId,
-        /// Up to which entry.
+        /// The index of the last log entry in the snapshot.
         index: u64,
-        /// Where in the file it lies.
+        /// The offset of the chunk in the file, in bytes.
         offset: u64,
-        /// The piece.
+        /// The contents of the chunk.
         bytes: serde_bytes::ByteBuf,
     },
-    /// The receiver has all of it, or does not take it.
+    /// Ends the transfer: the snapshot was received completely, or is declined.
     Ended {
-        /// Of which partition.
+        /// The partition.
         partition: PartitionId,
-        /// Up to which entry.
+        /// The index of the last log entry in the snapshot.
         index: u64,
-        /// Whether it has.
+        /// Whether the snapshot was received completely.
         arrived: bool,
     },
 }
 
 impl Transfer {
-    /// The partition that it is about.
+    /// Returns the partition that the snapshot belongs to.
     pub fn partition(&self) -> PartitionId {
         match self {
             Transfer::Offer { partition, .. }
@@ -444,10 +462,10 @@ impl Transfer {
     }
 }
 
-/// Appends a packet's encoding.
+/// Appends the encoding of a packet to `out`.
 ///
 /// # Errors
-/// In words, when a part of it cannot be encoded.
+/// Returns a description if part of the packet cannot be encoded.
 pub fn encode(packet: &Packet, out: &mut Vec<u8>) -> Result<(), String> {
     rmp_serde::encode::write(out, packet).map_err(|error| error.to_string())
 }
@@ -455,7 +473,7 @@ pub fn encode(packet: &Packet, out: &mut Vec<u8>) -> Result<(), String> {
 /// Decodes one packet.
 ///
 /// # Errors
-/// In words, when the bytes are no packet.
+/// Returns a description if the bytes are not a valid packet.
 pub fn decode(bytes: &[u8]) -> Result<Packet, String> {
     rmp_serde::from_slice(bytes).map_err(|error| error.to_string())
 }
@@ -464,14 +482,19 @@ pub fn decode(bytes: &[u8]) -> Result<Packet, String> {
 mod tests {
     use super::*;
     use quorate_base::ids::{Incarnation, TxnId};
-    use quorate_txn::protocol::{Decide, Knowledge, Verdict};
+    use quorate_txn::protocol::{Decide, Decision, TxnStatus};
 
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
     fn check(packet: &Packet) -> Result<(), String> {
-        // Partition 1 has one copy, on node 3.
+        // Partition 1 has one replica, on node 3.
         let placement = Placement::new(vec![NODES.to_vec(), vec![NodeId(3)]]);
-        packet.check(&Extent { from: NodeId(2), placement: &placement, shared: 0, nodes: &NODES })
+        packet.check(&PacketBounds {
+            from: NodeId(2),
+            placement: &placement,
+            virtual_partitions: 0,
+            nodes: &NODES,
+        })
     }
 
     fn txn(node: u16) -> TxnId {
@@ -480,17 +503,14 @@ mod tests {
 
     fn decide(node: u16, primary: u16) -> ToPartition {
         let primary = PartitionId(primary);
-        let (verdict, deciding) = (Verdict::Commit, false);
-        ToPartition::Decide(Decide { txn: txn(node), verdict, primary, deciding })
+        let (decision, deciding) = (Decision::Commit, false);
+        ToPartition::Decide(Decide { txn: txn(node), decision, primary, deciding })
     }
 
     #[test]
-    fn what_exists_is_accepted() {
-        let knows = ToPartition::Knows {
-            txn: txn(3),
-            from: PartitionId(1),
-            knowledge: Knowledge::Committed,
-        };
+    fn valid_packets_are_accepted() {
+        let knows =
+            ToPartition::Status { txn: txn(3), from: PartitionId(1), status: TxnStatus::Committed };
         for packet in [
             Packet::Leads(PartitionId(0), NodeId(2), Term(7)),
             Packet::Partition(PartitionId(1), decide(1, 0), None),
@@ -505,18 +525,18 @@ mod tests {
     }
 
     #[test]
-    fn nodes_partitions_terms_and_times_that_there_are_not_are_refused() {
+    fn invalid_nodes_partitions_terms_and_times_are_rejected() {
         let (some, none) = (PartitionId(0), PartitionId(2));
         let voted = |partition, time| {
             Packet::Coordinator(ToCoordinator::Voted { txn: txn(1), partition, time, vote: None })
         };
         let applied = ToPartition::Applied { floors: vec![txn(1)], txns: vec![txn(4)], from: some };
-        let inquire = ToPartition::Inquire { txn: txn(1), asker: none };
+        let inquire = ToPartition::QueryStatus { txn: txn(1), requester: none };
         let relay = |to, id, message| Packet::Relay(NodeId(to), Relayed::Partition(id, message));
-        let ask = ToPartition::Inquire { txn: txn(1), asker: some };
+        let ask = ToPartition::QueryStatus { txn: txn(1), requester: some };
         for packet in [
             Packet::Leads(some, NodeId(u16::MAX), Term(1)),
-            // A node leads only what it holds.
+            // Node 2 has no replica of this partition, so it cannot lead it.
             Packet::Leads(PartitionId(1), NodeId(2), Term(1)),
             Packet::Leads(none, NodeId(2), Term(1)),
             Packet::Leads(some, NodeId(2), Term(TERM_MAX)),
@@ -525,13 +545,13 @@ mod tests {
             Packet::Partition(some, decide(9, 0), None),
             Packet::Partition(some, decide(1, 2), None),
             Packet::Partition(some, applied, None),
-            Packet::Partition(some, ToPartition::Poll { txn: txn(1), asker: Some(none) }, None),
+            Packet::Partition(some, ToPartition::Poll { txn: txn(1), requester: Some(none) }, None),
             Packet::Coordinator(ToCoordinator::Pending { txn: txn(1), partition: none }),
             Packet::Partition(some, inquire, None),
             relay(4, some, decide(1, 0)),
             relay(3, none, decide(1, 0)),
             relay(3, some, decide(9, 0)),
-            // Its primary has one copy.
+            // The primary has only one replica, so the decision may not be relayed.
             relay(3, some, decide(1, 1)),
             relay(3, some, ask),
             Packet::Verified(vec![some, none]),

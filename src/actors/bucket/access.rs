@@ -1,15 +1,15 @@
-//! What a Bucket passes on to its arbiter about users.
+//! The Bucket's handlers for user and authentication messages, which delegate to its worker state.
 
-use super::{Bucket, Identify, Obey, ShowDenials};
+use super::{AuthenticateHttp, Bucket, SetUsers, ShowDenials};
 use crate::actors::session;
 use actix::{Context, Handler, MessageResult};
 
-impl Handler<Obey> for Bucket {
+impl Handler<SetUsers> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, Obey(news): Obey, _: &mut Context<Self>) {
+    fn handle(&mut self, SetUsers(news): SetUsers, _: &mut Context<Self>) {
         if let Some((local, (users, term))) = self.local.as_ref().zip(news) {
-            local.obey(&users, term);
+            local.set_users(&users, term);
         }
     }
 }
@@ -19,15 +19,15 @@ impl Handler<ShowDenials> for Bucket {
 
     fn handle(&mut self, show: ShowDenials, _: &mut Context<Self>) -> Self::Result {
         MessageResult(
-            self.local.as_ref().map(|local| local.denials(show.forgets)).unwrap_or_default(),
+            self.local.as_ref().map(|local| local.denials(show.reset)).unwrap_or_default(),
         )
     }
 }
 
-impl Handler<Identify> for Bucket {
+impl Handler<AuthenticateHttp> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, Identify(admit): Identify, _: &mut Context<Self>) {
+    fn handle(&mut self, AuthenticateHttp(admit): AuthenticateHttp, _: &mut Context<Self>) {
         if let Some(local) = &self.local {
             actix_rt::spawn(session::admit(admit, local.clone()));
         }

@@ -1,22 +1,24 @@
-//! One more look for arrivals before a turn that proposes.
+//! Polls the sockets once more before a flush that proposes raft entries.
 //!
-//! An entry costs two appends and three syncs however little it holds. So before the Bucket closes
-//! its open entries, its arbiter polls the sockets once more, without waiting: what has come
-//! meanwhile goes into the same entries. A turn is put off once at most.
+//! An entry costs two appends and three syncs regardless of its size. So before the Bucket closes
+//! its open entries, the thread polls its sockets without blocking, and newly arrived requests join
+//! the same entries. A flush is deferred at most once.
 
 use std::pin::pin;
 use std::task::Context;
 
-/// Whether the present turn has been put off.
+/// Tracks whether the current flush has already been deferred.
 #[derive(Debug, Default)]
 pub(super) struct Linger {
     has_waited: bool,
 }
 
 impl Linger {
-    /// Whether the turn is put off. If so, the task is woken once the sockets have been polled.
+    /// Returns whether to defer the flush. If so, the task is woken after the sockets have been
+    /// polled.
     pub(super) fn waits(&mut self, proposes: bool, task: &mut Context<'_>) -> bool {
-        // The first poll of a yield leaves the waker with the runtime; nothing else of it is needed.
+        // The first poll of `yield_now` registers the waker with the runtime, so the future can
+        // then be dropped.
         self.has_waited =
             proposes && !self.has_waited && pin!(tokio::task::yield_now()).poll(task).is_pending();
         self.has_waited
@@ -31,14 +33,14 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn only_a_turn_that_proposes_is_put_off_and_only_once() {
+    fn flush_is_deferred_once_and_only_when_proposing() {
         let (mut linger, mut task) = (Linger::default(), Context::from_waker(Waker::noop()));
         let waits = [false, true, true, true, false].map(|open| linger.waits(open, &mut task));
         assert_eq!(waits, [false, true, false, true, false]);
     }
 
     #[test]
-    fn a_turn_that_was_put_off_comes_by_itself_after_the_other_tasks() {
+    fn deferred_flush_resumes_after_other_tasks() {
         actix_rt::System::new().block_on(async {
             let turn = actix_rt::spawn(async {
                 let (mut linger, other) = (Linger::default(), actix_rt::spawn(async {}));

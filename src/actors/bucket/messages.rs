@@ -1,37 +1,37 @@
-//! What a Bucket is told and asked, and where the outcome of what it executes goes.
+//! The messages that a Bucket handles, and the reply channels for batches.
 
 use super::Report;
-use crate::actors::book::Book;
-use crate::actors::local::Feed;
-use crate::actors::log::Link;
 use crate::actors::metrics::Metrics;
 use crate::actors::peer::{self, Peer};
+use crate::actors::router::Router;
+use crate::actors::wal_writer::WalHandle;
+use crate::actors::worker::Feed;
 use crate::net::http::Command;
 use crate::net::listen::LooseStream;
 use actix::{Addr, Message};
 use bytes::Bytes;
 use quorate_acl::denials::DenialLog;
-use quorate_acl::lease::UsersTerm;
+use quorate_acl::lease::LeaseDeadlines;
 use quorate_acl::users::Users;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
-use quorate_cluster::barrier::{Hello, Standing};
+use quorate_cluster::barrier::{Hello, Readiness};
 use quorate_commands::Redis;
-use quorate_commands::facts::Facts;
-use quorate_commands::node_query::{NodeAnswer, Question};
+use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
+use quorate_commands::stats::NodeStats;
 use quorate_config::Encryption;
 use quorate_consensus as consensus;
 use quorate_partition::Partition;
-use quorate_partition::snapshots::FromArchive;
-use quorate_pubsub::announcements::Announcement;
-use quorate_store::eventual::progress::CopyReply;
+use quorate_partition::snapshots::FromSnapshotStore;
+use quorate_pubsub::updates::SubscriptionUpdate;
+use quorate_store::eventual::progress::ReplicationReply;
 use quorate_store::waiters::Waiter;
 use quorate_txn::protocol::{Ticket, ToPartition};
 use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 
-/// Operations to be executed, from a Session here or elsewhere.
+/// A batch to execute, from a local or remote Session.
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
 pub struct Execute {
@@ -39,33 +39,34 @@ pub struct Execute {
     pub batch: Batch,
     /// An empty buffer for their replies.
     pub replies: Replies,
-    /// Where the replies go.
-    pub answer: Answer,
+    /// The recipient of the replies.
+    pub answer: ReplyTo,
 }
 
-/// What became of an [`Execute`]: the batch comes back for its buffers, with as many replies as
-/// were reached before they grew too large, or with the reason for none.
+/// The result of an [`Execute`]: replies or a failure. The batch is returned so that its buffers
+/// can be reused. There may be fewer replies than operations, if the reply size limit was reached.
 pub type Outcome = Result<(Batch, Replies), (Batch, Failure)>;
 
-/// Why operations have no replies.
+/// The reason why a batch has no replies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// They were surely not executed.
+    /// The operations were definitely not executed.
     Refused(Refusal),
-    /// The node was lost while they were under way.
+    /// The node failed or became unreachable while the batch was in flight, so the outcome is
+    /// unknown.
     Unknown(NodeId),
 }
 
-/// Where an outcome goes.
+/// The recipient of a batch's outcome.
 #[derive(Debug)]
-pub enum Answer {
-    /// To a task of this node.
+pub enum ReplyTo {
+    /// A task on this node.
     Session(oneshot::Sender<Outcome>),
-    /// To another node, through its Peer.
+    /// Another node, reached through its Peer.
     Peer {
         /// The Peer.
         peer: Addr<Peer>,
-        /// Which of its streams asked.
+        /// The stream on which the request arrived.
         stream: u64,
         /// The request's id on that stream.
         id: u64,
@@ -80,12 +81,12 @@ pub enum Answer {
 /// and closes the channel when the request is revoked.
 pub type ServingLease = watch::Receiver<Now>;
 
-impl Answer {
+impl ReplyTo {
     /// Returns the lease of a request that came from another node.
     pub(super) fn lease(&self) -> Option<&ServingLease> {
         match self {
-            Answer::Session(_) => None,
-            Answer::Peer { lease, .. } | Answer::Split(_, lease) => Some(lease),
+            ReplyTo::Session(_) => None,
+            ReplyTo::Peer { lease, .. } | ReplyTo::Split(_, lease) => Some(lease),
         }
     }
 
@@ -94,18 +95,20 @@ impl Answer {
         self.lease().map(|lease| *lease.borrow())
     }
 
-    pub(in crate::actors) fn give(self, batch: Batch, replies: Replies) {
+    pub(in crate::actors) fn send(self, batch: Batch, replies: Replies) {
         match self {
-            // A Session that is gone needs no answer.
-            Answer::Session(task) | Answer::Split(task, _) => drop(task.send(Ok((batch, replies)))),
-            Answer::Peer { peer, stream, id, .. } => {
-                peer.do_send(peer::Answered { stream, id, batch, replies });
+            // If the Session has gone, the reply is dropped.
+            ReplyTo::Session(task) | ReplyTo::Split(task, _) => {
+                drop(task.send(Ok((batch, replies))))
+            }
+            ReplyTo::Peer { peer, stream, id, .. } => {
+                peer.do_send(peer::RequestCompleted { stream, id, batch, replies });
             }
         }
     }
 }
 
-/// Returns the replies that tell the sender of a batch that nothing was executed, so it may retry.
+/// Returns replies that mark every operation as not executed, so that the sender may retry.
 pub fn not_executed(batch: &Batch) -> Replies {
     let mut replies =
         Replies { not_leader: (0..batch.len() as u32).collect(), ..Replies::default() };
@@ -113,111 +116,115 @@ pub fn not_executed(batch: &Batch) -> Replies {
     replies
 }
 
-/// What became of records that another copy of an eventual table was told.
+/// The result of sending records to another replica of an eventual table.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct CopyTold {
-    /// The partition here, and the copy.
+pub struct ReplicationResult {
+    /// The local replica and the remote replica.
     pub between: (PartitionId, PartitionId),
     /// The number of the message.
     pub number: u64,
     /// The outcome.
-    pub reply: CopyReply,
+    pub reply: ReplicationReply,
 }
 
-/// Batches of this arbiter's Sessions lie in the submission queue.
+/// A notification that the submission queue has batches from this thread's Sessions.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Serve;
 
-/// Messages of the commit protocol, each for one of the partitions, in the order sent.
+/// Commit protocol messages for this Bucket's partitions, in the order sent.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct ForPartitions {
     /// The messages.
     pub messages: Vec<(PartitionId, ToPartition)>,
-    /// From then on the node that has sent them may have given up its prepares.
+    /// The time after which the sending node may have abandoned its prepares.
     pub until: Option<Now>,
 }
 
-/// Messages of partitions' groups, from their replicas on another node.
+/// Raft messages from the replicas on another node.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Raft {
-    /// The other node.
+    /// The sending node.
     pub from: NodeId,
-    /// Each with its partition, in the order sent.
+    /// The messages with their partitions, in the order sent.
     pub messages: Vec<(PartitionId, Bytes)>,
 }
 
-/// The lock manager grants a request.
+/// A notification that the lock manager has granted a request.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Granted {
-    /// Where.
+    /// The partition that made the request.
     pub partition: PartitionId,
-    /// Which request.
+    /// The request's ticket.
     pub ticket: Ticket,
 }
 
-/// The node's archive of snapshots has news for a partition.
+/// An event from the snapshot store for a partition.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Archived(pub PartitionId, pub FromArchive<Redis>);
+pub struct SnapshotEvent(pub PartitionId, pub FromSnapshotStore<Redis>);
 
-/// A node's replicas of these partitions are of these generations.
+/// The current generations of another node's replicas.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Reborn(pub NodeId, pub Vec<(PartitionId, u32)>);
+pub struct ReplicaGenerations(pub NodeId, pub Vec<(PartitionId, u32)>);
 
-/// The node goes on in a later life than the one it began in, and has not served in that.
+/// Raises this node's incarnation. Sent only before the node has started serving.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Relive(pub Incarnation);
+pub struct BumpIncarnation(pub Incarnation);
 
-/// These take the place of the partitions as they were found: this node begins with nothing.
+/// Empty replicas that replace the recovered ones, after this node has lost its data directory.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Rejoin(pub Vec<Partition<Redis>>);
 
-/// The suspicion of these partitions is settled: with a setup, the replica goes on as that one.
+/// The decisions on unverified replicas. A replica with a setup continues under that new identity;
+/// a replica without one keeps its identity.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Settle(pub Vec<(PartitionId, Option<consensus::Setup>)>);
+pub struct ResolveReplicas(pub Vec<(PartitionId, Option<consensus::GroupConfig>)>);
 
-/// Have a snapshot made of this partition, if it is here.
+/// Requests a snapshot of a partition, if this Bucket holds it.
 #[derive(Clone, Copy, Message)]
 #[rtype(result = "()")]
 pub struct Snapshot(pub PartitionId);
 
-/// The address book is ready.
+/// Provides the router and the WAL handle at startup.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Wire(pub Arc<Book>, pub Option<Link>);
+pub struct Wire(pub Arc<Router>, pub Option<WalHandle>);
 
-/// Whether the node may serve has changed, or whom it waits for.
+/// A change in the node's readiness, or in the set of nodes that it is waiting for.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Stand(pub Standing);
+pub struct SetReadiness(pub Readiness);
 
-/// A node is linked both ways.
+/// A notification that the link to a node is up in both directions.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct NodeUp(pub Hello);
 
-/// A node cannot be reached; its life may be known to be over.
+/// A notification that a node is unreachable, and possibly that its process has exited.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct NodeDown {
     /// The node.
     pub node: NodeId,
-    /// The life that no process listens for any more.
+    /// The node's incarnation, if its port has refused a connection so that it appears to have
+    /// exited.
     pub ended: Option<Incarnation>,
-    /// Whether the process closed its streams before: it is dead, beyond what a firewall can feign.
+    /// Whether the process also closed its connections first. A firewall cannot fake that, so the
+    /// process is certainly dead.
     pub dead: bool,
 }
 
-/// A linked node, or this node, is busy with long work: it is waited for.
+/// A notification that a peer or this node is busy with long-running work, so timeouts are
+/// extended.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct NodeBusy(pub NodeId);
@@ -227,144 +234,146 @@ pub struct NodeBusy(pub NodeId);
 #[rtype(result = "()")]
 pub struct DiskBusy;
 
-/// A linked node does not answer, or answers again.
+/// A notification that a connected node has stopped responding, or responds again.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct NodeSuspected {
     /// The node.
     pub node: NodeId,
-    /// Whether it is suspected from now on.
+    /// Whether the node is now suspected to have failed.
     pub suspected: bool,
 }
 
-/// The node stops: hand over what is led here. Answers how many partitions are still led here that
-/// another node could lead.
+/// Transfers this Bucket's leaderships during shutdown. Returns the number of partitions that it
+/// still leads and that another node could lead.
 #[derive(Message)]
 #[rtype(result = "usize")]
 pub struct HandOver;
 
-/// A client has connected.
+/// A new client connection.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Connect {
-    /// Its socket, on no arbiter yet.
+    /// The socket, not yet registered with any thread's event loop.
     pub stream: LooseStream,
-    /// What its port speaks.
+    /// The TLS mode of the port.
     pub encryption: Encryption,
-    /// Its id, unique on the node.
+    /// The client id, unique on this node.
     pub client: u64,
 }
 
-/// Obey these users, which count for so long. Without any, only answer: all earlier ones are obeyed then.
+/// Installs a set of users with its lease. `None` is a barrier: its reply proves that all earlier
+/// updates are installed.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Obey(pub Option<(Arc<Users>, UsersTerm)>);
+pub struct SetUsers(pub Option<(Arc<Users>, LeaseDeadlines)>);
 
-/// Tell what clients were denied.
+/// Requests this thread's log of denied commands and logins (`ACL LOG`).
 #[derive(Message)]
 #[rtype(result = "DenialLog")]
 pub struct ShowDenials {
-    /// And forget it.
-    pub forgets: bool,
+    /// Whether to clear the log.
+    pub reset: bool,
 }
 
-/// A request has come over HTTP.
+/// Authenticates an HTTP request.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Identify(pub crate::net::http::Admit);
+pub struct AuthenticateHttp(pub crate::net::http::Admit);
 
-/// A client gives a command over HTTP.
+/// Executes a command received over HTTP.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Run(pub Command);
+pub struct RunHttpCommand(pub Command);
 
-/// A client asks about all clients of the node.
+/// A node-wide query such as `CLIENT LIST`, which each Bucket answers for its own thread.
 #[derive(Message)]
-#[rtype(result = "NodeAnswer")]
-pub struct Ask(pub Question);
+#[rtype(result = "WorkerResponse")]
+pub struct BucketQuery(pub WorkerRequest);
 
-/// What these clients of the arbiter wait for has come.
+/// Wakes blocked clients of this thread, because data is available for them.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Wake(pub Vec<Waiter>);
 
-/// Messages and announcements of the arbiter's clients are to be sent.
+/// Flushes this thread's pending pub/sub messages and subscription updates.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct SendMail;
+pub struct FlushPubSub;
 
-/// Messages for clients of the arbiter. They are sent without regard to the mailbox's bound, which would change
-/// their order where it is full: how many are under way is bounded by those who send them.
+/// Pub/sub messages for this thread's clients. They bypass the mailbox's capacity, because waiting
+/// on a full mailbox would reorder them. The senders bound the number in flight.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Mailed {
-    /// The messages, in the form of [`quorate_pubsub::Post`].
+pub struct DeliverMessages {
+    /// The messages, encoded as in [`quorate_pubsub::Published`].
     pub messages: Bytes,
-    /// Told once they are taken.
-    pub taken: oneshot::Sender<()>,
+    /// Signalled when the messages have been delivered.
+    pub delivered: oneshot::Sender<()>,
 }
 
-/// How many clients of another arbiter subscribe to some topics. Sent as [`Mailed`] is.
+/// A subscription update from another worker thread. Like [`DeliverMessages`], it bypasses the mailbox's
+/// capacity.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Learn {
-    /// Its node.
+pub struct ApplySubscriptions {
+    /// The node of the sending thread.
     pub node: NodeId,
-    /// What it says.
-    pub announcement: Arc<Announcement>,
-    /// Told once it is known.
-    pub learnt: oneshot::Sender<()>,
+    /// The update.
+    pub announcement: Arc<SubscriptionUpdate>,
+    /// Signalled when the update has been applied.
+    pub applied: oneshot::Sender<()>,
 }
 
-/// Others have heard what an arbiter has told them.
+/// An acknowledgement of pub/sub traffic that this thread has sent.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub enum MailHeard {
-    /// The other arbiters of its node, its announcements up to this one.
-    Here(u64),
-    /// Another node, the same.
-    Announcement(NodeId, u64),
-    /// A node has this post.
-    Post(NodeId, u64),
+pub enum PubSubAck {
+    /// The other threads of this node have applied the subscription updates up to this number.
+    LocalUpdate(u64),
+    /// Another node has applied the subscription updates up to this number.
+    RemoteUpdate(NodeId, u64),
+    /// A node has received the publish batch with this number.
+    Published(NodeId, u64),
 }
 
-/// A client of the node is to be told that another one's copies of keys are old. Answers whether it is
-/// connected here.
+/// An invalidation that client-side caching redirects to another client. Returns whether that
+/// client is connected to this thread.
 #[derive(Clone, Message)]
 #[rtype(result = "bool")]
 pub struct Invalidate {
-    /// The client that is told.
+    /// The client that receives the invalidation.
     pub client: u64,
-    /// The keys; all if none are named.
+    /// The invalidated keys, or `None` for all keys.
     pub keys: Option<Vec<Box<[u8]>>>,
 }
 
-/// A client wants to be told what all clients of the node ask.
+/// Registers a `MONITOR` client.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Watch {
-    /// Its id.
+pub struct AddMonitor {
+    /// The client's id.
     pub client: u64,
-    /// Where it is told.
+    /// The channel that receives the monitored commands.
     pub feed: Feed,
 }
 
-/// The node's Metrics are there.
+/// Provides the address of the Metrics actor.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Meet(pub Addr<Metrics>);
+pub struct SetMetrics(pub Addr<Metrics>);
 
-/// What the node knows to report has changed.
+/// Updates the node statistics that commands such as `INFO` report.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Inform(pub Arc<Facts>);
+pub struct SetStats(pub Arc<NodeStats>);
 
-/// Let the Sessions finish what they are doing, then close them.
+/// Lets the Sessions finish their current requests, then closes them.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Retire;
+pub struct Drain;
 
-/// What has the Bucket counted, and what does it hold?
+/// Requests the Bucket's counters and partition states.
 #[derive(Message)]
 #[rtype(result = "Report")]
 pub struct Observe;

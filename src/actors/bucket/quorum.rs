@@ -1,114 +1,118 @@
-//! Waiting for other copies of eventual tables, before a read and after a write.
+//! Quorum reads and writes for eventual tables. A read first fetches the key from other replicas; a
+//! write waits for their acknowledgements afterwards.
 
-use super::copies::ask;
-use super::{Asker, Bucket, not_executed};
-use crate::actors::book::Book;
+use super::replication::request_replica;
+use super::{Bucket, Requester, not_executed};
+use crate::actors::router::Router;
 use actix::{Addr, Context, Handler, Message};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quorate_base::ids::{PartitionId, TableIndex};
-use quorate_batch::machine::Machine;
+use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
-use quorate_batch::{Batch, Part, Replies};
+use quorate_batch::{Batch, OpResult, Replies};
 use quorate_commands::Redis;
 use quorate_commands::eventual::messages::{self, RemoteRecord};
 use quorate_partition::bucket::Executed;
-use quorate_partition::bucket::quorum::{Consulted, Moment};
-use quorate_store::eventual::progress::{CopyAddress, CopyEnvelope, CopyReply};
+use quorate_partition::bucket::quorum::{QuorumPhase, QuorumRequest};
+use quorate_store::eventual::progress::{ReplicaAddress, ReplicationEnvelope, ReplicationReply};
 use quorate_store::tables::{KeyHasher, KeyRef};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// Batches that wait until other copies were looked at, at most: more are refused.
+/// The maximum number of batches waiting for a quorum read. Further batches are rejected.
 const WAITING_MAX: usize = 10_000;
 
-/// The pause between attempts while a copy applies a flush or replays its log.
+/// The pause between attempts while a replica applies a flush or replays its log.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// A remote copy has rejected a write and returned its current address.
+/// A notification that a remote replica has rejected a write and returned its current address.
 #[derive(Message)]
-#[rtype(result = "Option<(CopyEnvelope, Vec<u8>)>")]
+#[rtype(result = "Option<(ReplicationEnvelope, Vec<u8>)>")]
 struct Readdress {
     between: (PartitionId, PartitionId),
-    address: CopyAddress,
+    address: ReplicaAddress,
     table: TableIndex,
     key: Vec<u8>,
 }
 
-/// Batches whose keys are being asked of other copies.
+/// The batches waiting for a quorum read.
 #[derive(Debug, Default)]
-pub(super) struct Consultations {
+pub(super) struct QuorumReads {
     last: u64,
-    batches: BTreeMap<u64, (Batch, Replies, Asker)>,
+    batches: BTreeMap<u64, (Batch, Replies, Requester)>,
 }
 
-/// Other copies have answered, or too few of them.
+/// The result of a batch's quorum reads, successful or not.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub(super) struct Advice {
+pub(super) struct QuorumResult {
     number: u64,
-    /// What the copy here lacks.
+    /// Read repairs: the records that the local replica lacks.
     merges: Batch,
     refused: Refused,
 }
 
-/// Replies to operations that are not carried out, by place.
+/// The error replies of rejected operations, by index in the batch.
 type Refused = BTreeMap<usize, Vec<u8>>;
 
-/// A batch of which some operations were refused, and who waits for it.
+/// A batch that runs with read repairs added or rejected operations removed, and its requester.
 #[derive(Debug)]
-pub(super) struct Partly {
-    pub(super) asker: Box<Asker>,
+pub(super) struct PartialBatch {
+    pub(super) requester: Box<Requester>,
     whole: Batch,
     refused: Refused,
-    /// Operations that are executed before it: what other copies hold is taken over.
-    before: usize,
+    /// The number of read repairs that precede the batch's own operations.
+    repairs: usize,
 }
 
-impl Partly {
-    /// Gives the replies, with those to what was refused.
-    pub(super) fn give(self, replies: &Replies) {
-        let mut done = self.before..;
+impl PartialBatch {
+    /// Replies to the requester in the original order: drops the replies of read repairs and
+    /// inserts the errors.
+    pub(super) fn reply(self, replies: &Replies) {
+        let mut done = self.repairs..;
         let parts = (0..self.whole.len()).map(|index| match self.refused.get(&index) {
-            Some(reply) => Part::Answered(reply),
-            None => replies.part(done.next().unwrap_or(usize::MAX)),
+            Some(reply) => OpResult::Answered(reply),
+            None => replies.result(done.next().unwrap_or(usize::MAX)),
         });
         let replies = Replies::gather(parts, |_, reply| Redis::refuse(&Refusal::TooLong, reply));
-        self.asker.give(self.whole, replies);
+        self.requester.reply(self.whole, replies);
     }
 }
 
 impl Bucket {
-    /// Takes a batch that other copies have to be asked about first; gives it back if there is none.
-    pub(super) fn consult(
+    /// Starts the quorum reads that a batch needs and takes ownership of it. Returns the batch if
+    /// it needs none.
+    pub(super) fn start_quorum_reads(
         &mut self,
         batch: Batch,
         replies: Replies,
-        asker: Asker,
-    ) -> Option<(Batch, Replies, Asker)> {
+        requester: Requester,
+    ) -> Option<(Batch, Replies, Requester)> {
         let (Some(own), Some(local)) = (&self.own, &self.local) else {
-            return Some((batch, replies, asker));
+            return Some((batch, replies, requester));
         };
-        let consulted = self.core.consulted(&batch, &replies, Moment::Before);
+        let consulted = self.core.quorum_requests(&batch, &replies, QuorumPhase::Before);
         if consulted.is_empty() {
-            return Some((batch, replies, asker));
+            return Some((batch, replies, requester));
         }
-        if self.consultations.batches.len() >= WAITING_MAX {
+        if self.quorum_reads.batches.len() >= WAITING_MAX {
             let refusal = "-TRYAGAIN too many commands wait for other copies\r\n";
             let refused = (0..batch.len()).map(|index| (index, refusal.into())).collect();
-            let partly = Partly { asker: Box::new(asker), whole: batch, refused, before: 0 };
-            partly.give(&Replies::default());
+            let partial =
+                PartialBatch { requester: Box::new(requester), whole: batch, refused, repairs: 0 };
+            partial.reply(&Replies::default());
             return None;
         }
-        self.consultations.last += 1;
-        let number = self.consultations.last;
-        self.consultations.batches.insert(number, (batch, replies, asker));
-        let (own, book, hasher) = (own.clone(), local.book.clone(), self.setup.hasher);
+        self.quorum_reads.last += 1;
+        let number = self.quorum_reads.last;
+        self.quorum_reads.batches.insert(number, (batch, replies, requester));
+        let (own, router, hasher) = (own.clone(), local.router.clone(), self.setup.hasher);
         let until = Instant::now() + self.setup.limits.failover_wait;
         actix_rt::spawn(async move {
             let (mut merges, mut refused) = (Batch::new(), Refused::new());
-            let answers = consulted.iter().map(|one| read(one, &book, hasher, until));
+            let answers = consulted.iter().map(|one| read(one, &router, hasher, until));
             let answers = futures::future::join_all(answers).await;
             for (one, (address, records)) in consulted.iter().zip(answers) {
                 if records.len() < one.needed {
@@ -127,38 +131,38 @@ impl Bucket {
                     &records,
                 );
             }
-            own.do_send(Advice { number, merges, refused });
+            own.do_send(QuorumResult { number, merges, refused });
         });
         None
     }
 
     /// Executes a batch.
-    pub(super) fn execute(&mut self, batch: Batch, replies: Replies, asker: Asker) {
-        let now = self.look();
+    pub(super) fn execute(&mut self, batch: Batch, replies: Replies, requester: Requester) {
+        let now = self.refresh_budget();
         match self.run(batch, replies, now) {
-            Executed::Done(batch, replies) => self.give(batch, replies, asker),
+            Executed::Done(batch, replies) => self.reply_after_quorum(batch, replies, requester),
             Executed::Parked(parked) => {
-                if let Some(deadline) = asker.deadline() {
+                if let Some(deadline) = requester.deadline() {
                     self.note_deadline(parked, deadline);
                 }
-                self.park(parked, asker);
+                self.park(parked, requester);
             }
         }
     }
 
-    /// Answers a batch: once other copies have what it has written, if that is wanted.
-    pub(super) fn give(&self, batch: Batch, replies: Replies, asker: Asker) {
+    /// Replies to a batch, after waiting for the write quorum if the batch needs one.
+    pub(super) fn reply_after_quorum(&self, batch: Batch, replies: Replies, requester: Requester) {
         let (Some(own), Some(local)) = (&self.own, &self.local) else {
-            return asker.give(batch, replies);
+            return requester.reply(batch, replies);
         };
-        let consulted = self.core.consulted(&batch, &replies, Moment::After);
+        let consulted = self.core.quorum_requests(&batch, &replies, QuorumPhase::After);
         if consulted.is_empty() {
-            return asker.give(batch, replies);
+            return requester.reply(batch, replies);
         }
-        let (own, book, hasher) = (own.clone(), local.book.clone(), self.setup.hasher);
+        let (own, router, hasher) = (own.clone(), local.router.clone(), self.setup.hasher);
         let until = Instant::now() + self.setup.limits.failover_wait;
         actix_rt::spawn(async move {
-            let told = consulted.iter().map(|one| write(one, &own, &book, hasher, until));
+            let told = consulted.iter().map(|one| write(one, &own, &router, hasher, until));
             let told = futures::future::join_all(told).await;
             let few = consulted.iter().zip(told).filter(|(one, told)| *told < one.needed);
             let refused: Refused = few
@@ -171,50 +175,52 @@ impl Bucket {
                 })
                 .collect();
             if refused.is_empty() {
-                return asker.give(batch, replies);
+                return requester.reply(batch, replies);
             }
             let parts = (0..batch.len()).map(|index| match refused.get(&index) {
-                Some(reply) => Part::Answered(reply),
-                None => replies.part(index),
+                Some(reply) => OpResult::Answered(reply),
+                None => replies.result(index),
             });
-            let replies = Replies::gather(parts, |_, reply| Redis::refuse(&Refusal::Untold, reply));
-            asker.give(batch, replies);
+            let replies = Replies::gather(parts, |_, reply| {
+                Redis::refuse(&Refusal::AppliedReplyTooLarge, reply)
+            });
+            requester.reply(batch, replies);
         });
     }
 }
 
-/// Sends a copy one operation, and repeats it while the copy's node is up but does not serve the copy yet.
-/// The caller sets the timeout.
-async fn ask_when_ready(
-    book: &Book,
+/// Sends one operation to a replica, and retries while its node is up but does not serve the
+/// replica yet. The caller sets the timeout.
+async fn request_when_ready(
+    router: &Router,
     copy: PartitionId,
     batch: impl Fn() -> Batch,
 ) -> Option<Replies> {
     loop {
-        let replies = ask(book, copy, batch()).await?;
-        if replies.part(0) != Part::NotLeader {
+        let replies = request_replica(router, copy, batch()).await?;
+        if replies.result(0) != OpResult::NotLeader {
             return Some(replies);
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
-fn key_of(one: &Consulted, hasher: KeyHasher) -> KeyRef<'_> {
+fn key_of(one: &QuorumRequest, hasher: KeyHasher) -> KeyRef<'_> {
     KeyRef { table: one.held.table, hash: hasher.hash(&one.held.key), name: &one.held.key }
 }
 
-/// Returns the local copy's address before the read, and the records of as many other copies as are needed
-/// or reply in time.
+/// Returns the local replica's address before the read, and the records of other replicas. Stops at
+/// the quorum or at the deadline.
 async fn read(
-    one: &Consulted,
-    book: &Book,
+    one: &QuorumRequest,
+    router: &Router,
     hasher: KeyHasher,
     until: Instant,
-) -> (CopyAddress, Vec<RemoteRecord>) {
+) -> (ReplicaAddress, Vec<RemoteRecord>) {
     let fetch = |copy: PartitionId| async move {
         let replies =
-            ask_when_ready(book, copy, || messages::held(copy, key_of(one, hasher))).await?;
-        RemoteRecord::read(messages::string(replies.part(0))?)
+            request_when_ready(router, copy, || messages::held(copy, key_of(one, hasher))).await?;
+        RemoteRecord::read(messages::string(replies.result(0))?)
     };
     let (mut address, mut records) = (one.address, Vec::new());
     if one.may_be_flushed {
@@ -233,19 +239,19 @@ async fn read(
     (address, records)
 }
 
-/// Tells other copies what was written, and returns how many have it: as many as are needed, or those that
-/// confirm it in time.
+/// Sends a write to the other replicas and returns the number of acknowledgements. Stops at the
+/// quorum or at the deadline.
 async fn write(
-    one: &Consulted,
+    one: &QuorumRequest,
     own: &Addr<Bucket>,
-    book: &Book,
+    router: &Router,
     hasher: KeyHasher,
     until: Instant,
 ) -> usize {
     let key = key_of(one, hasher);
-    let send = |copy: PartitionId, to: CopyAddress| async move {
-        let first = CopyEnvelope { from: one.address.writer, to };
-        let mut retry: Option<(CopyEnvelope, Vec<u8>)> = None;
+    let send = |copy: PartitionId, to: ReplicaAddress| async move {
+        let first = ReplicationEnvelope { from: one.address.writer, to };
+        let mut retry: Option<(ReplicationEnvelope, Vec<u8>)> = None;
         loop {
             let (envelope, record) = retry
                 .as_ref()
@@ -255,11 +261,12 @@ async fn write(
                 messages::push_merge(&mut batch, copy, key, record, &envelope.to_bytes());
                 batch
             };
-            let address = match messages::outcome(&ask_when_ready(book, copy, merge).await?, 0..1) {
-                CopyReply::Applied => return Some(()),
-                CopyReply::Failed => return None,
-                CopyReply::Misaddressed(address) => address,
-            };
+            let address =
+                match messages::outcome(&request_when_ready(router, copy, merge).await?, 0..1) {
+                    ReplicationReply::Applied => return Some(()),
+                    ReplicationReply::Failed => return None,
+                    ReplicationReply::Misaddressed(address) => address,
+                };
             let (between, table, key) = ((one.own, copy), key.table, key.name.to_vec());
             retry = own.send(Readdress { between, address, table, key }).await.ok()?;
             if retry.is_none() {
@@ -279,37 +286,37 @@ async fn write(
 }
 
 impl Handler<Readdress> for Bucket {
-    type Result = Option<(CopyEnvelope, Vec<u8>)>;
+    type Result = Option<(ReplicationEnvelope, Vec<u8>)>;
 
     fn handle(&mut self, rejected: Readdress, _: &mut Context<Self>) -> Self::Result {
         self.core.readdress(rejected.between, rejected.address, (rejected.table, &rejected.key))
     }
 }
 
-impl Handler<Advice> for Bucket {
+impl Handler<QuorumResult> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, advice: Advice, _: &mut Context<Self>) {
-        let Advice { number, merges, refused } = advice;
-        let Some((whole, replies, asker)) = self.consultations.batches.remove(&number) else {
+    fn handle(&mut self, advice: QuorumResult, _: &mut Context<Self>) {
+        let QuorumResult { number, merges, refused } = advice;
+        let Some((whole, replies, requester)) = self.quorum_reads.batches.remove(&number) else {
             return;
         };
         // Another node may have abandoned its request during the quorum read.
-        if refused.len() < whole.len() && self.is_past(asker.deadline()) {
+        if refused.len() < whole.len() && self.is_past(requester.deadline()) {
             let replies = not_executed(&whole);
-            return asker.give(whole, replies);
+            return requester.reply(whole, replies);
         }
         if refused.is_empty() && merges.is_empty() {
-            return self.execute(whole, replies, asker);
+            return self.execute(whole, replies, requester);
         }
-        // In one batch: what is read waits for what was written before it there.
-        let (before, mut batch) = (merges.len(), merges);
+        // Use one batch, so that each read waits for the repairs that precede it.
+        let (repairs, mut batch) = (merges.len(), merges);
         let left = (0..whole.len()).filter(|index| !refused.contains_key(index));
         left.for_each(|index| batch.push_op(&whole.op(index)));
-        let partly = Partly { asker: Box::new(asker), whole, refused, before };
+        let partial = PartialBatch { requester: Box::new(requester), whole, refused, repairs };
         match batch.is_empty() {
-            true => partly.give(&Replies::default()),
-            false => self.execute(batch, replies, Asker::Partly(partly)),
+            true => partial.reply(&Replies::default()),
+            false => self.execute(batch, replies, Requester::Partial(partial)),
         }
     }
 }

@@ -1,143 +1,145 @@
-//! What a Bucket has counted and holds, and how its partitions are, for operators: the rows of
-//! `/status`.
+//! A Bucket's counters and the state of its partitions, as shown to operators in `/status`.
 
-use super::{Bucket, Move, Observe, core};
-use crate::actors::local::Tally;
+use super::{Bucket, LeaderChange, Observe, core};
+use crate::actors::worker::SessionStats;
 use actix::{Context, Handler, MessageResult};
 use quorate_base::ids::{NodeId, PartitionId, TABLES, TableIndex};
-use quorate_batch::machine::Machine;
+use quorate_batch::machine::StateMachine;
 use quorate_consensus::Role;
 use quorate_partition::Partition;
-use quorate_partition::bucket::copies::CopyStanding;
-use quorate_store::tables::Verified;
+use quorate_partition::bucket::replication::ReplicationStatus;
+use quorate_store::tables::ContentDigest;
 use serde::Serialize;
 use std::collections::BTreeSet;
 
-/// The answer to [`Observe`].
+/// The reply to [`Observe`].
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Counted by its Sessions.
-    pub tally: Tally,
-    /// Whether its Sessions still reply with `-LOADING`.
+    /// The counters of the Bucket's Sessions.
+    pub counts: SessionStats,
+    /// Whether the Sessions still reply with `-LOADING`.
     pub is_loading: bool,
-    /// Nodes that it has met.
+    /// The nodes that have been connected at least once.
     pub met: BTreeSet<NodeId>,
-    /// Nodes that it cannot reach.
+    /// The nodes that are unreachable.
     pub unreachable: BTreeSet<NodeId>,
-    /// Linked nodes that do not answer.
+    /// The connected nodes that do not respond.
     pub suspected: BTreeSet<NodeId>,
-    /// Counted by its core.
+    /// The counters of the Bucket's core.
     pub core: core::BucketCounts,
-    /// Bytes of its tables.
+    /// The size of the Bucket's tables, in bytes.
     pub bytes: usize,
-    /// Keys that clients watch in them.
+    /// The number of keys under `WATCH`.
     pub watched: usize,
-    /// Items and volatile items by table.
+    /// For each table, the number of items and the number of items with an expiry.
     pub tables: Vec<(usize, usize)>,
-    /// Intents and outcomes that are not settled.
+    /// The number of unresolved intents and transaction outcomes.
     pub unsettled: usize,
-    /// Each of its partitions.
+    /// The state of each partition.
     pub partitions: Vec<PartitionReport>,
-    /// The latest changes of leaders that it saw.
-    pub moves: Vec<Move>,
+    /// The most recent leader changes.
+    pub leader_changes: Vec<LeaderChange>,
 }
 
-/// A replica of a partition.
+/// The state of one replica of a partition.
 #[derive(Clone, Debug, Serialize)]
 pub struct PartitionReport {
-    /// Which partition.
+    /// The partition id.
     pub id: u16,
-    /// What this node is to it: `leader`, `follower` or `candidate`.
+    /// This replica's role: `leader`, `follower` or `candidate`.
     pub role: &'static str,
-    /// Whether this node leads and serves it.
+    /// Whether this replica is the leader and is serving requests.
     pub serves: bool,
-    /// The node that leads it, as far as this one knows.
+    /// The leader's node, as known to this replica.
     pub leader: Option<u16>,
-    /// The node that is to lead it while all is well.
+    /// The preferred leader's node.
     pub preferred: Option<u16>,
-    /// The term it is led in.
+    /// The current raft term.
     pub term: u64,
-    /// The nodes that vote in it, and those that only follow.
+    /// The nodes of the voting replicas.
     pub voters: Vec<u16>,
-    /// See `voters`.
+    /// The nodes of the non-voting replicas.
     pub learners: Vec<u16>,
-    /// The last entry of its log, the last that is known to be committed, and the last applied.
+    /// The index of the last log entry.
     pub last: u64,
-    /// See `last`.
+    /// The index of the last entry known to be committed.
     pub commit: u64,
-    /// See `last`.
+    /// The index of the last applied entry.
     pub applied: u64,
-    /// Bytes of the log's entries in memory.
+    /// The size of the log entries held in memory, in bytes.
     pub log_bytes: u64,
-    /// Bytes of log applied since the last snapshot.
+    /// The bytes of log applied since the last snapshot.
     pub since_snapshot: u64,
-    /// The followers; told by the leader only.
+    /// The followers' progress. Only the leader reports it.
     pub followers: Vec<FollowerReport>,
-    /// Items of all tables.
+    /// The number of items in all tables.
     pub items: usize,
-    /// Bytes of all tables.
+    /// The size of all tables, in bytes.
     pub bytes: usize,
-    /// Intents and outcomes that are not settled.
+    /// The number of unresolved intents and transaction outcomes.
     pub unsettled: usize,
-    /// Locks that no log knows, and requests that wait.
+    /// Whether no lock, intent, outcome or waiting request remains.
     pub at_rest: bool,
-    /// How it stands to the other copies of its partition, if it is one of an eventual table.
+    /// The replication state of the other replicas, for a partition of an eventual table.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub copies: Vec<CopyReport>,
-    /// The latest digest of its contents: who asked for it, and the digest, as 16 digits each.
+    /// The latest content verification: the request's token and the digest, as 16 hex digits each.
     pub verified: Option<[String; 2]>,
 }
 
-/// How another copy of an eventual table's partition is.
+/// The replication state of another replica of an eventual table's partition.
 #[derive(Clone, Debug, Serialize)]
 pub struct CopyReport {
-    /// Its partition.
+    /// The replica's partition id.
     pub partition: u16,
-    /// Its node.
+    /// The replica's node.
     pub node: Option<u16>,
-    /// Keys that it has to be told.
+    /// The number of keys waiting to be sent to the replica.
     pub keys_owed: usize,
-    /// For how long it has lacked something that is here, in ms.
+    /// How long the replica has been missing a local write, in ms.
     pub behind_ms: u64,
-    /// How long ago the two were compared, in ms.
+    /// The time since the last anti-entropy round, in ms.
     pub compared_ms_ago: Option<u64>,
-    /// Keys that were looked at one by one for that.
+    /// The number of keys that anti-entropy has compared individually.
     pub keys_compared: u64,
-    /// Keys that the other copy lacked.
+    /// The number of keys that anti-entropy found missing on the replica.
     pub repairs: u64,
 }
 
-/// How far a follower is, as the leader knows.
+/// A follower's progress, as known to the leader.
 #[derive(Clone, Debug, Serialize)]
 pub struct FollowerReport {
-    /// Its node.
+    /// The follower's node.
     pub node: u16,
-    /// Entries that it is not known to hold.
+    /// The number of entries that the follower has not acknowledged.
     pub lag: u64,
-    /// Whether it was heard within the last election timeout.
+    /// Whether the follower has responded within the last election timeout.
     pub active: bool,
-    /// Whether it waits for a snapshot.
+    /// Whether the follower is waiting for a snapshot.
     pub awaits_snapshot: bool,
 }
 
 impl Bucket {
     fn copies_of(&self, partition: PartitionId) -> Vec<CopyReport> {
-        let report = |one: CopyStanding| CopyReport {
+        let report = |one: ReplicationStatus| CopyReport {
             partition: one.copy.0,
             node: self.core.preferred(one.copy).map(|node| node.0),
-            keys_owed: one.owed,
+            keys_owed: one.queued_keys,
             behind_ms: one.behind_ms,
             compared_ms_ago: one.compared_ms_ago,
             keys_compared: one.keys_compared,
             repairs: one.repairs,
         };
-        self.core.copies(partition, self.now()).into_iter().map(report).collect()
+        self.core.replication_status(partition, self.now()).into_iter().map(report).collect()
     }
 }
 
 impl PartitionReport {
-    /// The report on one partition.
-    pub fn of<M: Machine>(partition: &Partition<M>, preferred: Option<u16>) -> PartitionReport {
+    /// Builds the report for one partition.
+    pub fn of<M: StateMachine>(
+        partition: &Partition<M>,
+        preferred: Option<u16>,
+    ) -> PartitionReport {
         let replica = partition.replica();
         let tables = replica.tables();
         let mut report = PartitionReport {
@@ -158,9 +160,9 @@ impl PartitionReport {
             items: TableIndex::all().map(|table| tables.len(table)).sum(),
             bytes: tables.bytes(),
             unsettled: replica.intents().len() + replica.outcomes().len(),
-            at_rest: partition.is_at_rest(),
+            at_rest: partition.is_idle(),
             copies: Vec::new(),
-            verified: tables.verified().map(|Verified { token, digest }| {
+            verified: tables.verified().map(|ContentDigest { token, digest }| {
                 [token, digest].map(|number| format!("{number:016x}"))
             }),
         };
@@ -201,13 +203,13 @@ impl Handler<Observe> for Bucket {
     fn handle(&mut self, _: Observe, _: &mut Context<Self>) -> MessageResult<Observe> {
         let mut report = Report { core: self.core.counts(), ..Report::default() };
         if let Some(local) = &self.local {
-            report.tally = local.tally();
+            report.counts = local.session_stats();
         }
         report.is_loading = !self.local.as_ref().is_some_and(|local| local.serves());
-        report.met = self.core.neighbours().lives.keys().copied().collect();
-        report.unreachable = self.core.neighbours().unreachable.clone();
-        report.suspected = self.core.neighbours().suspected.clone();
-        report.moves = self.moves.latest().collect();
+        report.met = self.core.liveness().incarnations.keys().copied().collect();
+        report.unreachable = self.core.liveness().unreachable.clone();
+        report.suspected = self.core.liveness().suspected.clone();
+        report.leader_changes = self.leader_history.latest().collect();
         report.tables = vec![(0, 0); TABLES];
         for partition in self.core.partitions() {
             let replica = partition.replica();

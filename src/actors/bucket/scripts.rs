@@ -1,21 +1,22 @@
-//! Batches that are about scripts: they are run by the arbiter's Lua, not by a partition.
+//! Script batches, which run in the worker thread's Lua evaluator instead of a partition.
 
 use super::Bucket;
 use quorate_base::ids::Now;
 use quorate_batch::{Batch, Replies};
-use quorate_commands::scripts::{CALL, KILL, READING_CALL};
+use quorate_commands::scripts::{CALL, KILL, READ_ONLY_CALL};
 use quorate_partition::bucket::Executed;
 use tokio::time::Instant;
 
 impl Bucket {
-    /// Has the core execute a batch. Its first operation tells whether it is one of scripts.
+    /// Executes a batch. The first operation determines whether it is a script batch or goes
+    /// directly to the core.
     #[inline]
     pub(super) fn run(&mut self, batch: Batch, mut replies: Replies, now: Now) -> Executed {
         let first = batch.heads().next().map(|head| head.code);
         match (first, &self.local) {
-            (Some(CALL | READING_CALL), Some(local)) => {
+            (Some(CALL | READ_ONLY_CALL), Some(local)) => {
                 let mut evaluator = local.scripts.evaluator.borrow_mut();
-                let turn = &mut local.turn(Instant::now());
+                let turn = &mut local.time_slice(Instant::now());
                 evaluator.run_in_place(&mut self.core, (batch, replies), now, turn)
             }
             (Some(KILL), local) => {

@@ -1,47 +1,54 @@
-//! What the client of an interactive transaction and the Coordinator tell each other.
+//! The messages between the Coordinator and the driver of an interactive transaction.
 
 use super::Coordinator;
 use actix::{Context, Handler, Message};
 use quorate_base::ids::{PartitionId, TxnId};
 use quorate_batch::Batch;
-use quorate_txn::coordinator::{ClientId, NextStep, Showing};
-use quorate_txn::protocol::{Ended, Mode, Share, Work};
+use quorate_txn::coordinator::{ClientId, LockedRead, NextStep};
+use quorate_txn::protocol::{Mode, TxnPart, TxnRequest, TxnResult};
 use tokio::sync::mpsc;
 
-/// Begin an interactive transaction. Its client answers all that it is shown, until the end.
+/// Starts an interactive transaction. The caller must respond to each locked read with a next step,
+/// until the transaction ends.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Interact {
-    /// What is locked at first, in the order of partitions.
-    pub shares: Vec<(PartitionId, Share)>,
+pub struct BeginInteractive {
+    /// The initial locks, ordered by partition.
+    pub shares: Vec<(PartitionId, TxnPart)>,
     /// Whether to give up early on locks and leaders, because the client can split its work.
     pub fails_fast: bool,
-    /// Where the client is told. There is one message for each step and for each attempt.
-    pub news: mpsc::UnboundedSender<TxnNews>,
+    /// The channel for the transaction's events. There is one event per step and per attempt.
+    pub events: mpsc::UnboundedSender<TxnEvent>,
 }
 
-/// Go on with an attempt.
+/// The next step of a transaction attempt.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Proceed(pub TxnId, pub NextStep);
 
-/// What the client is told.
+/// An event of an interactive transaction.
 #[derive(Debug)]
-pub enum TxnNews {
-    /// This attempt holds what was asked for.
-    Shown(TxnId, Vec<Showing>),
-    /// The transaction is over.
-    Ended(Ended),
+pub enum TxnEvent {
+    /// The attempt holds the requested locks and has read the keys.
+    Locked(TxnId, Vec<LockedRead>),
+    /// The transaction has ended.
+    Ended(TxnResult),
 }
 
-impl Handler<Interact> for Coordinator {
+impl Handler<BeginInteractive> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, Interact { shares, fails_fast, news }: Interact, _: &mut Context<Self>) {
+    fn handle(
+        &mut self,
+        BeginInteractive { shares: parts, fails_fast, events }: BeginInteractive,
+        _: &mut Context<Self>,
+    ) {
         self.next_client += 1;
-        let (client, mode) = (ClientId(self.next_client), Mode::Interactive { may_refer: true });
-        self.interactive.insert(client, news);
-        let work = Work { mode, shares, script: Batch::new(), is_one: false };
+        let (client, mode) =
+            (ClientId(self.next_client), Mode::Interactive { allows_follower_reads: true });
+        self.interactive.insert(client, events);
+        let work =
+            TxnRequest { mode, parts, coordinator_ops: Batch::new(), is_all_or_nothing: false };
         let now = (self.clock)();
         if fails_fast {
             self.transactions.begin_fail_fast(client, work, now, &mut self.effects);

@@ -1,177 +1,189 @@
-//! What this node's replicas are called, and whether others may rely on them.
+//! The identities of this node's replicas, and whether other nodes may rely on their logs.
 //!
-//! Two things end a replica's name. The data directory is new and the cluster is not: everything
-//! that the node acknowledged is gone. Or the machine went down, and the end of what was
-//! acknowledged before it was synced went with it ([`Suspects`]). Either way the new name is durable
-//! before anything is said under it, the other nodes hear of it whenever they are linked, and the
-//! leaders of the partitions see to the rest.
+//! A replica needs a new generation when it may have lost acknowledged writes:
+//!
+//! - The data directory is new but the cluster is not, so everything is lost.
+//! - The machine crashed, so writes that were acknowledged before a sync may be lost
+//!   ([`UnverifiedReplicas`]).
+//!
+//! The new generation is made durable before the replica sends any message under it. Peers receive
+//! the generations on every connection, and each partition's leader then changes the membership.
 
-use crate::actors::book::Book;
 use crate::actors::bucket;
-use crate::actors::peer::{Convey, Restate};
+use crate::actors::peer::{SendPacket, UpdateHello};
+use crate::actors::router::Router;
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_cluster::barrier::Hello;
-use quorate_cluster::suspects::{SuspectVerdict, Suspects};
+use quorate_cluster::unverified::{ReplicaDecision, UnverifiedReplicas};
 use quorate_commands::Redis;
-use quorate_consensus::Setup;
+use quorate_consensus::GroupConfig;
 use quorate_partition::Partition;
 use quorate_wire::Packet;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A partition of this node that is logged.
+/// A local replica that has a log.
 #[derive(Clone, Debug)]
-pub struct Kept {
+pub struct LoggedReplica {
     /// The partition.
     pub id: PartitionId,
-    /// The number of its Bucket.
+    /// The index of the Bucket that holds the replica.
     pub bucket: usize,
-    /// The generation of its replica here.
+    /// The replica's generation.
     pub generation: u32,
     /// The other nodes with a replica.
     pub others: Vec<NodeId>,
-    /// Whether its replica may have lost what it acknowledged.
-    pub suspects: bool,
+    /// Whether the replica may have lost acknowledged writes.
+    pub may_have_lost_writes: bool,
 }
 
-/// Makes what a replica of another generation begins with.
-pub struct Makers {
-    /// A partition that holds nothing; none if the node has to stop.
-    pub newborn: Box<dyn Fn(PartitionId, u32) -> Option<Partition<Redis>>>,
-    /// The setup of a replica that goes on with what it holds.
-    pub setup: Box<dyn Fn(PartitionId, u32) -> Setup>,
+/// Constructors for a new generation of a replica.
+pub struct ReplicaFactory {
+    /// Creates an empty replica. Returns `None` if the node has to stop.
+    pub empty: Box<dyn Fn(PartitionId, u32) -> Option<Partition<Redis>>>,
+    /// Creates the raft setup of a replica that keeps its data.
+    pub setup: Box<dyn Fn(PartitionId, u32) -> GroupConfig>,
 }
 
 /// The replicas of this node.
 pub struct Replicas {
-    kept: BTreeMap<PartitionId, Kept>,
-    unsound: BTreeSet<PartitionId>,
-    suspects: Suspects,
-    makers: Makers,
+    logged: BTreeMap<PartitionId, LoggedReplica>,
+    unverified: BTreeSet<PartitionId>,
+    suspects: UnverifiedReplicas,
+    factory: ReplicaFactory,
 }
 
-/// What was decided about suspect replicas.
+/// The decisions on replicas that may have lost acknowledged writes.
 #[derive(Debug, Default)]
-pub struct Decided {
-    /// They come back as others.
+pub struct SuspectDecisions {
+    /// The replicas that rejoin under a new generation.
     pub replaced: Vec<PartitionId>,
-    /// They go on as they are.
+    /// The replicas that keep their generation.
     pub trusted: Vec<PartitionId>,
 }
 
 impl Replicas {
-    /// The replicas as the disk has them; those of `unsound` cannot verify what they hold.
-    pub fn new(kept: Vec<Kept>, unsound: BTreeSet<PartitionId>, makers: Makers) -> Replicas {
-        let suspects = kept.iter().filter(|kept| kept.suspects);
-        let suspects = Suspects::new(suspects.map(|kept| (kept.id, kept.others.clone())));
-        let kept = kept.into_iter().map(|kept| (kept.id, kept)).collect();
-        Replicas { kept, unsound, suspects, makers }
+    /// Creates the set from the recovered replicas. The replicas in `unverified` are unverified: they
+    /// may lack acknowledged writes.
+    pub fn new(
+        logged: Vec<LoggedReplica>,
+        unverified: BTreeSet<PartitionId>,
+        factory: ReplicaFactory,
+    ) -> Replicas {
+        let suspects = logged.iter().filter(|logged| logged.may_have_lost_writes);
+        let suspects =
+            UnverifiedReplicas::new(suspects.map(|logged| (logged.id, logged.others.clone())));
+        let logged = logged.into_iter().map(|logged| (logged.id, logged)).collect();
+        Replicas { logged, unverified, suspects, factory }
     }
 
-    /// Everything is lost: the replicas begin with nothing, in this generation.
-    pub fn begin_anew(&mut self, generation: u32, book: &Book) {
+    /// Replaces all replicas with empty ones of `generation`, after the loss of the data directory.
+    pub fn reset(&mut self, generation: u32, router: &Router) {
         let mut all: BTreeMap<usize, Vec<_>> = BTreeMap::new();
-        for kept in self.kept.values_mut() {
-            kept.generation = generation;
-            let newborn = (self.makers.newborn)(kept.id, generation);
-            all.entry(kept.bucket).or_default().extend(newborn);
+        for logged in self.logged.values_mut() {
+            logged.generation = generation;
+            let empty = (self.factory.empty)(logged.id, generation);
+            all.entry(logged.bucket).or_default().extend(empty);
         }
-        let shared = self.kept.values().filter(|kept| !kept.others.is_empty());
-        self.unsound = shared.map(|kept| kept.id).collect();
+        let shared = self.logged.values().filter(|logged| !logged.others.is_empty());
+        self.unverified = shared.map(|logged| logged.id).collect();
         for (bucket, partitions) in all {
-            book.buckets[bucket].do_send(bucket::Rejoin(partitions));
+            router.buckets[bucket].do_send(bucket::Rejoin(partitions));
         }
-        self.tell_all(book);
+        self.broadcast_generations(router);
     }
 
-    /// Whether another node has seen a replica here of this generation, and there is none yet.
-    pub fn is_outlived_by(&self, seen: u32) -> bool {
-        let latest = self.kept.values().map(|kept| kept.generation).max();
+    /// Returns whether generation `seen`, which a peer has observed, is newer than all local
+    /// replicas.
+    pub fn is_older_than(&self, seen: u32) -> bool {
+        let latest = self.logged.values().map(|logged| logged.generation).max();
         latest.is_some_and(|latest| latest < seen)
     }
 
-    /// What can be decided by now about suspect replicas.
-    pub fn decide(&mut self) -> Option<Decided> {
-        let mut decided = Decided::default();
+    /// Returns the decisions on unverified replicas that can be made now, if any.
+    pub fn decide(&mut self) -> Option<SuspectDecisions> {
+        let mut decided = SuspectDecisions::default();
         for (id, verdict) in self.suspects.decide() {
             match verdict {
-                SuspectVerdict::Replace => decided.replaced.push(id),
-                SuspectVerdict::Trust => decided.trusted.push(id),
+                ReplicaDecision::Replace => decided.replaced.push(id),
+                ReplicaDecision::Trust => decided.trusted.push(id),
             }
         }
         let any = !decided.replaced.is_empty() || !decided.trusted.is_empty();
         any.then_some(decided)
     }
 
-    /// What was decided is durable: the replaced have these generations.
-    pub fn settle(
+    /// Applies decisions that have been made durable. `replaced` has the new generations.
+    pub fn resolve(
         &mut self,
         replaced: &[(PartitionId, u32)],
         trusted: &[PartitionId],
-        book: &Book,
+        router: &Router,
     ) {
         let mut all: BTreeMap<usize, Vec<_>> = BTreeMap::new();
         for &(id, generation) in replaced {
-            let Some(kept) = self.kept.get_mut(&id) else { continue };
-            kept.generation = generation;
-            let setup = (self.makers.setup)(id, generation);
-            all.entry(kept.bucket).or_default().push((id, Some(setup)));
+            let Some(logged) = self.logged.get_mut(&id) else { continue };
+            logged.generation = generation;
+            let setup = (self.factory.setup)(id, generation);
+            all.entry(logged.bucket).or_default().push((id, Some(setup)));
         }
         for id in trusted {
-            let Some(kept) = self.kept.get(id) else { continue };
-            all.entry(kept.bucket).or_default().push((*id, None));
+            let Some(logged) = self.logged.get(id) else { continue };
+            all.entry(logged.bucket).or_default().push((*id, None));
         }
         for (bucket, settled) in all {
-            book.buckets[bucket].do_send(bucket::Settle(settled));
+            router.buckets[bucket].do_send(bucket::ResolveReplicas(settled));
         }
-        self.tell_all(book);
+        self.broadcast_generations(router);
     }
 
-    /// Replicas of these partitions have come to vote.
-    pub fn sound(&mut self, partitions: &[PartitionId], book: &Book) {
+    /// Marks local replicas as verified because they have become voters, and notifies the peers.
+    pub fn mark_verified(&mut self, partitions: &[PartitionId], router: &Router) {
         partitions.iter().for_each(|id| {
-            self.unsound.remove(id);
+            self.unverified.remove(id);
         });
-        self.restate(book);
+        self.update_hello(router);
         let verified = Packet::Verified(partitions.to_vec());
-        book.peers.values().for_each(|peer| peer.do_send(Convey(verified.clone())));
+        router.peers.values().for_each(|peer| peer.do_send(SendPacket(verified.clone())));
     }
 
-    /// Says in introductions from now on that the node is formed, and what it cannot verify.
-    pub fn restate(&self, book: &Book) {
-        let unsound: Vec<PartitionId> = self.unsound.iter().copied().collect();
-        book.peers.values().for_each(|peer| peer.do_send(Restate(unsound.clone())));
+    /// Updates the handshake message of all Peers: the cluster is formed, and these replicas are
+    /// unverified.
+    pub fn update_hello(&self, router: &Router) {
+        let unverified: Vec<PartitionId> = self.unverified.iter().copied().collect();
+        router.peers.values().for_each(|peer| peer.do_send(UpdateHello(unverified.clone())));
     }
 
-    /// A node is linked.
-    pub fn met(&mut self, hello: &Hello, book: &Book) {
-        self.suspects.met(hello.node, hello.formed.then_some(hello.unsound.as_slice()));
-        self.tell(hello.node, book);
+    /// Handles a new link to a node.
+    pub fn on_node_up(&mut self, hello: &Hello, router: &Router) {
+        self.suspects.on_connected(hello.node, hello.formed.then_some(hello.unverified.as_slice()));
+        self.send_generations(hello.node, router);
     }
 
-    /// A node can verify its replicas of these partitions.
+    /// Records that another node's replicas of these partitions are now verified.
     pub fn verified(&mut self, node: NodeId, partitions: &[PartitionId]) {
-        self.suspects.verified(node, partitions);
+        self.suspects.on_verified(node, partitions);
     }
 
-    /// A node is out of reach.
-    pub fn lost(&mut self, node: NodeId) {
-        self.suspects.lost(node);
+    /// Records that a node is unreachable.
+    pub fn on_node_down(&mut self, node: NodeId) {
+        self.suspects.on_disconnected(node);
     }
 
-    /// Tells a node the names of the replicas that are not the first ones.
-    fn tell(&self, node: NodeId, book: &Book) {
+    /// Sends a node the generations of the replaced replicas in the partitions that it shares with
+    /// this node.
+    fn send_generations(&self, node: NodeId, router: &Router) {
         let replaced: Vec<_> = self
-            .kept
+            .logged
             .values()
-            .filter(|kept| kept.generation > 1 && kept.others.contains(&node))
-            .map(|kept| (kept.id, kept.generation))
+            .filter(|logged| logged.generation > 1 && logged.others.contains(&node))
+            .map(|logged| (logged.id, logged.generation))
             .collect();
-        if let Some(peer) = book.peers.get(&node).filter(|_| !replaced.is_empty()) {
-            peer.do_send(Convey(Packet::Replicas(replaced)));
+        if let Some(peer) = router.peers.get(&node).filter(|_| !replaced.is_empty()) {
+            peer.do_send(SendPacket(Packet::Replicas(replaced)));
         }
     }
 
-    fn tell_all(&self, book: &Book) {
-        book.peers.keys().for_each(|node| self.tell(*node, book));
+    fn broadcast_generations(&self, router: &Router) {
+        router.peers.keys().for_each(|node| self.send_generations(*node, router));
     }
 }

@@ -1,21 +1,21 @@
-//! How a node starts: its ports, its disk, the cores of its Buckets, its actors, what each of these is
-//! told of the others; and at last its doors.
+//! Node startup, in order: bind the ports, recover the data directory, build the Buckets' cores,
+//! start the actors, give them the router, and accept connections.
 
-use super::doors::{Door, HTTP_QUEUE, Ports, accept_clients, open_all, serve_web};
-use super::{Arbiters, Birth, Node, Protection};
-use crate::actors::archive::{self, Archive};
-use crate::actors::book::Book;
+use super::listeners::{ConnectionLimiter, HTTP_QUEUE, Ports, accept_clients, open_all, serve_web};
+use super::{Node, NodeEnv, NodeSecurity, ThreadLayout};
 use crate::actors::bucket::{self, Bucket};
-use crate::actors::coordinator::{self, Coordinator, Kept, Makers, Replicas};
-use crate::actors::local::{self, Setup};
+use crate::actors::coordinator::{self, Coordinator, LoggedReplica, ReplicaFactory, Replicas};
 use crate::actors::lock_manager::{self, LockManager};
-use crate::actors::log::{self as disk, Log, Stop};
-use crate::actors::metrics::{self, Metrics, Refused};
+use crate::actors::metrics::{self, Metrics, RejectedConnections};
 use crate::actors::peer::{self, Peer};
-use crate::actors::recovery::{self, Found, is_logged};
+use crate::actors::recovery::{self, RecoveredState, is_logged};
+use crate::actors::router::Router;
 use crate::actors::runner::RunnerPool;
+use crate::actors::snapshot_store::{self, SnapshotStore};
 use crate::actors::users::{self, UserStore};
+use crate::actors::wal_writer::{self as disk, Stop, WalWriter};
 use crate::actors::watchdog;
+use crate::actors::worker::{self, WorkerSetup};
 use crate::metrics::LogCounts;
 use crate::net::credentials::{LatestCredentials, random};
 use actix::{Actor, Addr, Context};
@@ -25,7 +25,7 @@ use quorate_batch::machine::Quorum;
 use quorate_cluster::barrier::{Barrier, Hello, PROTOCOL_VERSION};
 use quorate_cluster::link::BusyStamp;
 use quorate_cluster::link::Link;
-use quorate_cluster::slots::{Atlas, Ring};
+use quorate_cluster::slots::{SlotMap, SlotRanges};
 use quorate_cluster::topology::{Placement, Topology};
 use quorate_commands::Redis;
 use quorate_config::{Class, Config, Conflict, Durability, Limits, Table};
@@ -33,7 +33,7 @@ use quorate_partition::bucket as core;
 use quorate_scripting::{Evaluator, ScriptLimits};
 use quorate_store::eventual::record::SiblingRule;
 use quorate_store::tables::KeyHasher;
-use quorate_txn::coordinator::{Strength, Survives, Transactions};
+use quorate_txn::coordinator::{DurabilityLevel, Persistence, Transactions};
 use quorate_wal::Directory;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -44,87 +44,88 @@ use tokio::sync::watch;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
-/// How often a node that has no room to start looks for some, and after how many looks it says so
-/// again.
-const ROOM_EVERY: Duration = Duration::from_secs(1);
-const ROOM_TELL: u32 = 30;
+/// How often a node retries its startup while the disk is full. The next constant is the number of
+/// retries between warnings.
+const DISK_FULL_RETRY: Duration = Duration::from_secs(1);
+const RETRIES_PER_WARNING: u32 = 30;
 
-/// What all steps know.
-struct Plan {
+/// The values shared by all startup steps.
+struct StartupContext {
     config: Arc<Config>,
     own: quorate_config::Node,
     id: NodeId,
-    arbiters: Arbiters,
-    birth: Birth,
-    setup: Setup,
+    arbiters: ThreadLayout,
+    env: NodeEnv,
+    setup: WorkerSetup,
     /// The watchdog's signal to the control connections.
     busy: watch::Sender<BusyStamp>,
 }
 
-/// What the node knows of its earlier lives, and which life this is.
-struct Past {
-    /// What is on its disk, where any partition has a log.
-    found: Option<Found>,
-    /// Its data directory alone, where none has.
+/// The state that the node has persisted in earlier runs, and its new incarnation.
+struct PersistedState {
+    /// The recovered state, if any partition has a log.
+    recovered: Option<RecoveredState>,
+    /// The data directory, if no partition has a log.
     record: Option<Directory>,
-    life: Incarnation,
+    incarnation: Incarnation,
     placement: Arc<Placement>,
 }
 
-/// The node's partitions, in the cores of its Buckets.
+/// The Buckets' cores, with the node's partitions placed in them.
 struct Cores {
     cores: Vec<core::Bucket<Redis>>,
-    /// In which of them each partition is.
+    /// The index of the core that holds each partition.
     placed: Vec<Option<usize>>,
-    /// Those that have a log.
-    kept: Vec<Kept>,
-    unsound: BTreeSet<PartitionId>,
+    /// The replicas that have a log.
+    logged: Vec<LoggedReplica>,
+    unverified: BTreeSet<PartitionId>,
 }
 
-/// The actors that hear of each other once all are there.
+/// The actors that have started but do not have each other's addresses yet.
 struct Actors {
     buckets: Vec<Addr<Bucket>>,
-    disk: Option<(Addr<Log>, Addr<Archive>)>,
+    disk: Option<(Addr<WalWriter>, Addr<SnapshotStore>)>,
     peers: BTreeMap<NodeId, Addr<Peer>>,
     locks: Addr<LockManager>,
     coordinator: Addr<Coordinator>,
 }
 
-/// Starts a node. To be called on the arbiter that is to be its first.
+/// Starts a node. Must be called on the node's first worker thread.
 ///
 /// # Errors
-/// When one of its ports cannot be listened on.
+/// When a port cannot be bound, or the data directory cannot be recovered.
 pub async fn start(
     config: Arc<Config>,
     id: NodeId,
-    arbiters: Arbiters,
-    birth: Birth,
-    Protection { declared, credentials }: Protection,
+    arbiters: ThreadLayout,
+    env: NodeEnv,
+    NodeSecurity { declared, credentials }: NodeSecurity,
 ) -> Result<Node> {
     let Some(own) = config.node(id).cloned() else {
         let known: Vec<String> = config.nodes().iter().map(|node| node.id.to_string()).collect();
         let known = known.join(", ");
         return Err(Error::Config(format!("there is no node {id}; the file has nodes {known}")));
     };
-    let (doors, mut past) = open_doors_and_disk(&config, &own, birth).await?;
-    let users = UserStore::open(config.clone(), id, declared, birth.clock, arbiters.for_files())?;
+    let (ports, mut persisted) = open_ports_and_disk(&config, &own, env).await?;
+    let users = UserStore::open(config.clone(), id, declared, env.clock, arbiters.for_files())?;
     let lua_seed = random().map_err(|error| Error::Io("seeding Lua's hash".into(), error))?;
     let lua_seed = u64::from_le_bytes(lua_seed);
-    let setup = setup(&config, &own, birth, lua_seed, &users, credentials.clone());
-    let plan = Plan { setup, config, own, id, arbiters, birth, busy: watch::Sender::default() };
+    let setup = setup(&config, &own, env, lua_seed, &users, credentials.clone());
+    let plan =
+        StartupContext { setup, config, own, id, arbiters, env, busy: watch::Sender::default() };
 
-    let topology = Arc::new(Topology::new(past.placement.clone()));
-    let cores = plan.place(&mut past, &topology)?;
-    let hello = plan.hello(&past, &cores);
+    let topology = Arc::new(Topology::new(persisted.placement.clone()));
+    let cores = plan.place(&mut persisted, &topology)?;
+    let hello = plan.hello(&persisted, &cores);
     let log_counts = Arc::new(LogCounts::default());
-    let (tell_formed, formed) = oneshot::channel();
-    let (life, placed) = (past.life, cores.placed.clone());
-    let actors = plan.start(past, cores, hello, &topology, log_counts.clone(), tell_formed);
+    let (formed_sender, formed) = oneshot::channel();
+    let (incarnation, placed) = (persisted.incarnation, cores.placed.clone());
+    let actors = plan.start(persisted, cores, hello, &topology, log_counts.clone(), formed_sender);
 
-    let book = Book::new(
+    let router = Router::new(
         id,
         topology,
-        plan.config.copies_asked_for(),
+        plan.config.virtual_partition_replicas(),
         actors.buckets.clone(),
         placed,
         actors.peers.clone(),
@@ -133,38 +134,39 @@ pub async fn start(
         users.start(),
         actors.disk.as_ref().map(|(_, archive)| archive.clone()),
     );
-    plan.start_watchdog(book.clone(), log_counts.clone());
+    plan.start_watchdog(router.clone(), log_counts.clone());
     let connected = plan.setup.connected.clone();
-    let refused = Arc::new(Refused::default());
+    let refused = Arc::new(RejectedConnections::default());
     let metrics = Metrics::new(
         plan.config.clone(),
         plan.own.clone(),
-        birth,
-        life,
-        book.clone(),
+        env,
+        incarnation,
+        router.clone(),
         actors.disk.as_ref().map(|_| log_counts),
         connected.clone(),
         refused.clone(),
     );
-    plan.wire(&actors, &book);
+    plan.wire(&actors, &router);
     let metrics = metrics.start();
 
-    let Ports { clients, peers, http: web } = doors;
+    let Ports { clients, peers, http: web } = ports;
     let limit = plan.setup.clients_max.clone();
-    let door = Door { connected: connected.clone(), refused: refused.clone(), limit };
+    let limiter =
+        ConnectionLimiter { connected: connected.clone(), refused: refused.clone(), limit };
     let (ask, asks) = mpsc::channel(HTTP_QUEUE);
-    let clients = actix_rt::spawn(accept_clients(clients, book.clone(), door));
+    let clients = actix_rt::spawn(accept_clients(clients, router.clone(), limiter));
     actix_rt::spawn(peer::accept(
         peers,
-        book.clone(),
+        router.clone(),
         plan.config.clone(),
         credentials.clone(),
         refused,
     ));
     actix_rt::spawn(serve_web(web, ask, plan.config.clone(), plan.own.host.clone(), credentials));
-    actix_rt::spawn(metrics::answer(asks, metrics.clone(), book.clone()));
+    actix_rt::spawn(metrics::answer(asks, metrics.clone(), router.clone()));
     let log = actors.disk.map(|(log, _)| log);
-    Ok(Node { book, connected, clients, log, metrics, formed: Some(formed) })
+    Ok(Node { router, connected, clients, log, metrics, formed: Some(formed) })
 }
 
 /// Runs the checks of [`start`] without starting the node or changing its data. The node may be
@@ -176,84 +178,91 @@ pub async fn check(config: &Config, own: &quorate_config::Node) -> Result<()> {
     let is_running = recovery::check(config, own.id)?;
     UserStore::read(config, own.id)?;
     match open_all(config, own).await {
-        Err(Error::Listen(port)) if is_running && port.cause.kind() == ErrorKind::AddrInUse => {
+        Err(Error::ListenError(port))
+            if is_running && port.cause.kind() == ErrorKind::AddrInUse =>
+        {
             Ok(())
         }
         opened => opened.map(drop),
     }
 }
 
-/// Opens the ports, then what is on the disk. The ports come first: a node that cannot listen has
-/// begun no life.
-async fn open_doors_and_disk(
+/// Binds the ports, then opens the data directory. The ports come first, so that a node that cannot
+/// listen does not start a new incarnation.
+async fn open_ports_and_disk(
     config: &Config,
     own: &quorate_config::Node,
-    birth: Birth,
-) -> Result<(Ports, Past)> {
-    let mut doors = open_all(config, own).await?;
-    let (boot, clock) = ((birth.boot)(), (birth.clock)().wall);
+    env: NodeEnv,
+) -> Result<(Ports, PersistedState)> {
+    let mut ports = open_all(config, own).await?;
+    let (boot, clock) = ((env.boot)(), (env.clock)().wall);
     let mut partitions = (0..config.groups()).map(PartitionId);
     if !partitions.any(|id| is_logged(config.class_of(id).durability)) {
-        let (record, life) = recovery::open_record(config, own.id, &boot, clock)?;
+        let (record, incarnation) = recovery::open_record(config, own.id, &boot, clock)?;
         let placement = Arc::new(recovery::new_placement(config));
-        return Ok((doors, Past { found: None, record: Some(record), life, placement }));
+        return Ok((
+            ports,
+            PersistedState { recovered: None, record: Some(record), incarnation, placement },
+        ));
     }
-    let found = match recovery::open(config, own.id, &boot, clock) {
-        Err(error @ Error::Full(_)) => {
-            // No client is to wait at them meanwhile.
-            drop(doors);
-            let found = open_once_there_is_room(config, own.id, birth, error).await?;
-            doors = open_all(config, own).await?;
-            found
+    let recovered = match recovery::open(config, own.id, &boot, clock) {
+        Err(error @ Error::DiskFull(_)) => {
+            // Close the ports, so that clients do not hang while the node waits for disk space.
+            drop(ports);
+            let recovered = open_when_disk_has_space(config, own.id, env, error).await?;
+            ports = open_all(config, own).await?;
+            recovered
         }
         outcome => outcome?,
     };
-    let (life, placement) = (found.life, found.placement.clone());
-    Ok((doors, Past { found: Some(found), record: None, life, placement }))
+    let (incarnation, placement) = (recovered.incarnation, recovered.placement.clone());
+    Ok((ports, PersistedState { recovered: Some(recovered), record: None, incarnation, placement }))
 }
 
-/// Reads what is on the disk as soon as there is room for what has to be written for that.
-async fn open_once_there_is_room(
+/// Retries recovery until the disk has enough free space for the writes that recovery makes.
+async fn open_when_disk_has_space(
     config: &Config,
     id: NodeId,
-    birth: Birth,
+    env: NodeEnv,
     mut error: Error,
-) -> Result<Found> {
+) -> Result<RecoveredState> {
     for tries in 0_u32.. {
-        if tries.is_multiple_of(ROOM_TELL) {
+        if tries.is_multiple_of(RETRIES_PER_WARNING) {
             log::warn!(target: "node", "{error}; waiting for room");
         }
-        sleep(ROOM_EVERY).await;
-        match recovery::open(config, id, &(birth.boot)(), (birth.clock)().wall) {
-            Err(again @ Error::Full(_)) => error = again,
+        sleep(DISK_FULL_RETRY).await;
+        match recovery::open(config, id, &(env.boot)(), (env.clock)().wall) {
+            Err(again @ Error::DiskFull(_)) => error = again,
             outcome => return outcome,
         }
     }
     Err(error)
 }
 
-/// What the node's arbiters are given. The Runners start here, because they need no other actor.
+/// Builds the settings shared by the worker threads. Also starts the Runners, which need no other
+/// actor.
 fn setup(
     config: &Config,
     own: &quorate_config::Node,
-    birth: Birth,
+    env: NodeEnv,
     lua_seed: u64,
     users: &UserStore,
     credentials: LatestCredentials,
-) -> Setup {
-    let atlas = Atlas::new(Ring::new(config.partitions()), |table| config.class_of_table(table))
-        .with_eventual(config.classes().len(), |table| config.asked_for(table));
+) -> WorkerSetup {
+    let slot_map =
+        SlotMap::new(SlotRanges::new(config.partitions()), |table| config.class_of_table(table))
+            .with_eventual(config.classes().len(), |table| config.first_virtual_partition(table));
     let hasher = KeyHasher::new(config.hash_seed());
     let Limits { script_memory: memory, transaction: written, key, value, .. } = config.limits;
     let scripts = ScriptLimits { memory, written, key, value };
-    let (id, places) = (own.id, atlas.clone());
+    let (id, places) = (own.id, slot_map.clone());
     let runners = RunnerPool::start(move || {
         quorate_logging::set_node(id);
         Evaluator::new(places.clone(), hasher, scripts, lua_seed)
     });
     let partitions = (0..config.groups()).map(PartitionId);
-    Setup {
-        atlas,
+    WorkerSetup {
+        slot_map,
         hasher,
         logged: partitions.map(|id| is_logged(config.class_of(id).durability)).collect(),
         catalog: config.catalog(),
@@ -264,9 +273,9 @@ fn setup(
         credentials,
         is_protected: config.security.is_on(),
         limits: config.limits,
-        settings: local::settings(config, own),
-        clock: birth.clock,
-        begun: (birth.clock)(),
+        settings: worker::settings(config, own),
+        clock: env.clock,
+        begun: (env.clock)(),
         connected: Arc::new(AtomicUsize::new(0)),
         clients_max: Arc::new(AtomicUsize::new(config.limits.connections)),
         slow: Arc::default(),
@@ -274,23 +283,23 @@ fn setup(
     }
 }
 
-impl Past {
+impl PersistedState {
     fn directory(&self) -> Option<&Directory> {
-        self.record.as_ref().or(self.found.as_ref().map(|found| &found.directory))
+        self.record.as_ref().or(self.recovered.as_ref().map(|recovered| &recovered.directory))
     }
 
-    /// Whether the node's disk knows of a cluster. A disk that knows of none may be in place of one
-    /// that did.
+    /// Returns whether the data directory records a formed cluster. If not, the directory may be
+    /// the replacement of a lost one.
     fn is_formed(&self) -> bool {
-        self.found.as_ref().is_some_and(|found| found.directory.is_formed())
+        self.recovered.as_ref().is_some_and(|recovered| recovered.directory.is_formed())
     }
 
     fn was_ready(&self) -> bool {
-        self.found.as_ref().is_some_and(|found| found.directory.is_ready())
+        self.recovered.as_ref().is_some_and(|recovered| recovered.directory.is_ready())
     }
 }
 
-impl Plan {
+impl StartupContext {
     fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         (0..self.config.groups()).map(PartitionId)
     }
@@ -299,47 +308,56 @@ impl Plan {
         self.setup.limits.lock_wait.as_millis() as u64
     }
 
-    /// Places the node's partitions: those with a log as they were found on its disk.
-    fn place(&self, past: &mut Past, topology: &Arc<Topology>) -> Result<Cores> {
-        let placed = past.placement.over_buckets(self.id, self.arbiters.count());
-        let (mut cores, mut kept) = (Vec::new(), Vec::new());
+    /// Distributes the node's partitions over the Buckets. Partitions with a log are restored from
+    /// disk.
+    fn place(&self, persisted: &mut PersistedState, topology: &Arc<Topology>) -> Result<Cores> {
+        let placed = persisted.placement.assign_to_buckets(self.id, self.arbiters.count());
+        let (mut cores, mut logged) = (Vec::new(), Vec::new());
         for number in 0..self.arbiters.count() {
             let here = self.partitions().filter(|id| placed[id.index()] == Some(number));
-            cores.push(self.core(number, here, past, topology, &mut kept)?);
+            cores.push(self.core(number, here, persisted, topology, &mut logged)?);
         }
-        let unsound = cores.iter().flat_map(core::Bucket::unsound).collect();
-        Ok(Cores { cores, placed, kept, unsound })
+        let unverified = cores.iter().flat_map(core::Bucket::unverified).collect();
+        Ok(Cores { cores, placed, logged, unverified })
     }
 
-    /// One Bucket's core with its partitions.
+    /// Builds one Bucket's core with its partitions.
     fn core(
         &self,
         number: usize,
         here: impl Iterator<Item = PartitionId>,
-        past: &mut Past,
+        persisted: &mut PersistedState,
         topology: &Arc<Topology>,
-        kept_here: &mut Vec<Kept>,
+        kept_here: &mut Vec<LoggedReplica>,
     ) -> Result<core::Bucket<Redis>> {
         let (config, hasher) = (&self.config, self.setup.hasher);
         let (logged, plain): (Vec<_>, Vec<_>) =
             here.partition(|id| is_logged(config.class_of(*id).durability));
-        // Tickets of different Buckets never meet.
+        // Give each Bucket its own range of lock tickets.
         let first_ticket = (number as u64) << 48;
-        let (id, life, wait) = (self.id, past.life, self.lock_wait());
-        let mut core =
-            core::Bucket::new(id, life, topology.clone(), &plain, hasher, first_ticket, wait);
+        let (id, incarnation, wait) = (self.id, persisted.incarnation, self.lock_wait());
+        let mut core = core::Bucket::new(
+            id,
+            incarnation,
+            topology.clone(),
+            &plain,
+            hasher,
+            first_ticket,
+            wait,
+        );
         for partition in logged {
-            let Some(found) = &mut past.found else { continue };
-            core.place(found.partition(config, partition, id, life, hasher)?);
-            let kept = found.kept(partition, number, id);
-            if kept.suspects {
-                core.suspect(partition);
+            let Some(recovered) = &mut persisted.recovered else { continue };
+            core.place(recovered.partition(config, partition, id, incarnation, hasher)?);
+            let kept = recovered.logged_replica(partition, number, id);
+            if kept.may_have_lost_writes {
+                core.mark_unverified(partition);
             }
             kept_here.push(kept);
         }
-        // A node without peers need not ask whether its disk is the one that it had.
-        if past.found.is_some() && !past.is_formed() && config.nodes().len() > 1 {
-            core.sleep();
+        // With a new disk, the groups stay paused until the cluster is formed, because the disk may
+        // replace a lost one. A node without peers need not wait.
+        if persisted.recovered.is_some() && !persisted.is_formed() && config.nodes().len() > 1 {
+            core.pause_raft();
         }
         let copies = self.partitions().filter(|id| {
             config.class_of(*id).is_eventual() && config.replicas_of(*id) == [self.id]
@@ -353,73 +371,87 @@ impl Plan {
                 Conflict::Merge => SiblingRule::Merged,
             });
         }
-        let others = copies.map(|copy| (copy, config.copies_of(copy))).collect();
-        let writers = past.found.as_ref().map_or(&[][..], |found| found.directory.writers());
-        core.set_eventual(rules, others, &config.copies_asked_for(), writers);
+        let others = copies.map(|copy| (copy, config.peer_partitions(copy))).collect();
+        let writers =
+            persisted.recovered.as_ref().map_or(&[][..], |recovered| recovered.directory.writers());
+        core.set_eventual(rules, others, &config.virtual_partition_replicas(), writers);
         let quorum = |table: &Table| Quorum { read: table.read, write: table.write };
         core.set_quorums(std::array::from_fn(|index| quorum(&config.tables()[index])));
         core.backup_bytes_max(config.limits.backup / config.arbiters.max(1));
         let snapshot_after = config.replication.snapshot_after;
-        core.snapshot_after(recovery::share(config, &past.placement, id, snapshot_after));
+        core.snapshot_after(recovery::per_partition_limit(
+            config,
+            &persisted.placement,
+            id,
+            snapshot_after,
+        ));
         Ok(core)
     }
 
-    /// How the node introduces itself, but for what it has seen of the other one.
-    fn hello(&self, past: &Past, cores: &Cores) -> Hello {
+    /// Builds the node's handshake message. `seen` is filled in later, for each peer.
+    fn hello(&self, persisted: &PersistedState, cores: &Cores) -> Hello {
         Hello {
             version: PROTOCOL_VERSION,
             cluster: self.config.cluster().to_owned(),
             node: self.id,
-            life: past.life,
-            digest: self.config.digest(&past.placement.to_string()),
-            formed: past.is_formed(),
-            unsound: cores.unsound.iter().copied().collect(),
+            incarnation: persisted.incarnation,
+            digest: self.config.digest(&persisted.placement.to_string()),
+            formed: persisted.is_formed(),
+            unverified: cores.unverified.iter().copied().collect(),
             seen: LastSeen::default(),
             nonce: 0,
             settings: self.config.shared_settings(),
         }
     }
 
-    /// Starts the actors. None of them knows of the others yet.
+    /// Starts the actors. They receive each other's addresses later.
     fn start(
         &self,
-        past: Past,
+        persisted: PersistedState,
         cores: Cores,
         hello: Hello,
         topology: &Topology,
         log_counts: Arc<LogCounts>,
-        tell_formed: oneshot::Sender<()>,
+        formed_sender: oneshot::Sender<()>,
     ) -> Actors {
-        let was_ready = past.was_ready();
-        let last_life = past.directory().and_then(Directory::last_life);
-        let seen = self.last_seen(past.directory());
-        let Past { found, record, life, placement } = past;
-        let Cores { cores, kept, unsound, .. } = cores;
+        let was_ready = persisted.was_ready();
+        let last_life = persisted.directory().and_then(Directory::last_incarnation);
+        let seen = self.last_seen(persisted.directory());
+        let PersistedState { recovered, record, incarnation, placement } = persisted;
+        let Cores { cores, logged, unverified, .. } = cores;
         let buckets = self.start_buckets(cores);
-        let disk = found.map(|found| {
-            found.tell();
-            self.start_disk(found, log_counts)
+        let disk = recovered.map(|recovered| {
+            recovered.log_summary();
+            self.start_disk(recovered, log_counts)
         });
         let peers = self.start_peers(&hello, &seen, last_life);
         let locks = LockManager::default().start();
-        let mut transactions =
-            Transactions::new(self.id, life, topology.view(), self.setup.hasher, self.lock_wait());
-        transactions.map(self.setup.atlas.clone());
-        self.partitions().for_each(|id| transactions.keep(id, strength(self.config.class_of(id))));
+        let mut transactions = Transactions::new(
+            self.id,
+            incarnation,
+            topology.view(),
+            self.setup.hasher,
+            self.lock_wait(),
+        );
+        transactions.set_slot_map(self.setup.slot_map.clone());
+        self.partitions().for_each(|id| {
+            transactions.set_durability_level(id, durability_level(self.config.class_of(id)))
+        });
         let coordinator = Coordinator::new(
             Barrier::new(hello, peers.keys().copied(), was_ready),
             transactions,
-            self.birth.clock,
-            tell_formed,
-            Replicas::new(kept, unsound, self.makers(placement, life)),
+            self.env.clock,
+            formed_sender,
+            Replicas::new(logged, unverified, self.replica_factory(placement, incarnation)),
             record,
-            self.birth.stop,
-            self.birth.failpoint,
+            self.env.stop,
+            self.env.failpoint,
         );
         Actors { buckets, disk, peers, locks, coordinator: coordinator.start() }
     }
 
-    /// What the directory remembers of each node.
+    /// Returns the last incarnation and generation that the data directory has recorded for each
+    /// node.
     fn last_seen(&self, directory: Option<&Directory>) -> BTreeMap<NodeId, LastSeen> {
         let Some(directory) = directory else { return BTreeMap::new() };
         let nodes = self.config.nodes().iter().map(|node| node.id);
@@ -427,14 +459,13 @@ impl Plan {
     }
 
     fn start_buckets(&self, cores: Vec<core::Bucket<Redis>>) -> Vec<Addr<Bucket>> {
-        let birth = self.birth;
+        let env = self.env;
         let start = |(index, core)| {
             let setup = self.setup.clone();
-            let bucket = move |_: &mut Context<Bucket>| {
-                Bucket::new(core, birth.clock, setup, birth.failpoint)
-            };
+            let bucket =
+                move |_: &mut Context<Bucket>| Bucket::new(core, env.clock, setup, env.failpoint);
             match &self.arbiters {
-                Arbiters::On { buckets, .. } if index > 0 => {
+                ThreadLayout::Dedicated { buckets, .. } if index > 0 => {
                     Bucket::start_in_arbiter(&buckets[index], bucket)
                 }
                 _ => Bucket::create(bucket),
@@ -444,17 +475,25 @@ impl Plan {
     }
 
     /// Starts the actors that write to the disk.
-    fn start_disk(&self, found: Found, counts: Arc<LogCounts>) -> (Addr<Log>, Addr<Archive>) {
-        let Found { directory, log, snapshots, .. } = found;
-        let (Birth { stop, failpoint, .. }, hasher) = (self.birth, self.setup.hasher);
-        let log = move |_: &mut Context<Log>| Log::new(log, directory, counts, stop, failpoint);
-        let archive =
-            move |_: &mut Context<Archive>| Archive::new(snapshots, hasher, stop, failpoint);
+    fn start_disk(
+        &self,
+        recovered: RecoveredState,
+        counts: Arc<LogCounts>,
+    ) -> (Addr<WalWriter>, Addr<SnapshotStore>) {
+        let RecoveredState { directory, log, snapshots, .. } = recovered;
+        let (NodeEnv { stop, failpoint, .. }, hasher) = (self.env, self.setup.hasher);
+        let log = move |_: &mut Context<WalWriter>| {
+            WalWriter::new(log, directory, counts, stop, failpoint)
+        };
+        let archive = move |_: &mut Context<SnapshotStore>| {
+            SnapshotStore::new(snapshots, hasher, stop, failpoint)
+        };
         match &self.arbiters {
-            Arbiters::On { log: log_on, archive: archive_on, .. } => {
-                (Log::start_in_arbiter(log_on, log), Archive::start_in_arbiter(archive_on, archive))
-            }
-            Arbiters::Here => (Log::create(log), Archive::create(archive)),
+            ThreadLayout::Dedicated { log: log_on, archive: archive_on, .. } => (
+                WalWriter::start_in_arbiter(log_on, log),
+                SnapshotStore::start_in_arbiter(archive_on, archive),
+            ),
+            ThreadLayout::Single => (WalWriter::create(log), SnapshotStore::create(archive)),
         }
     }
 
@@ -465,7 +504,7 @@ impl Plan {
         seen: &BTreeMap<NodeId, LastSeen>,
         last_life: Option<Incarnation>,
     ) -> BTreeMap<NodeId, Addr<Peer>> {
-        let (config, birth) = (&self.config, self.birth);
+        let (config, env) = (&self.config, self.env);
         let suspect_after = config.replication.election_timeout.as_millis() as u64;
         let others = config.nodes().iter().filter(|node| node.id != self.id);
         let start = |node: &quorate_config::Node| {
@@ -476,47 +515,61 @@ impl Plan {
             };
             let seen = seen.get(&node.id).copied().unwrap_or_default();
             let hello = Hello { seen, ..hello.clone() };
-            let link = Link::new(hello, node.id, suspect_after).remembering(last_life);
+            let link =
+                Link::new(hello, node.id, suspect_after).with_previous_incarnation(last_life);
             let queue_max = config.limits.peer_queue;
             let control = peer::ControlThread {
                 arbiter: self.arbiters.control(),
                 busy: self.busy.subscribe(),
             };
             let peer =
-                Peer::new(node.id, address, control, link, queue_max, birth.clock, birth.failpoint);
+                Peer::new(node.id, address, control, link, queue_max, env.clock, env.failpoint);
             (node.id, peer.start())
         };
         others.map(start).collect()
     }
 
     /// Starts the watchdog, if the node has a thread for it.
-    fn start_watchdog(&self, book: Arc<Book>, counts: Arc<LogCounts>) {
-        let Arbiters::On { buckets, log, control, .. } = self.arbiters.clone() else { return };
+    fn start_watchdog(&self, router: Arc<Router>, counts: Arc<LogCounts>) {
+        let ThreadLayout::Dedicated { buckets, log, control, .. } = self.arbiters.clone() else {
+            return;
+        };
         let timeout = self.config.replication.election_timeout;
-        let (busy, env) = (self.busy.clone(), (self.birth.clock, self.birth.stop));
-        control.spawn(watchdog::run(book, buckets, log, counts, timeout, busy, env));
+        let (busy, env) = (self.busy.clone(), (self.env.clock, self.env.stop));
+        control.spawn(watchdog::run(router, buckets, log, counts, timeout, busy, env));
     }
 
-    /// Makes replicas of other generations of the node's partitions.
-    fn makers(&self, placement: Arc<Placement>, life: Incarnation) -> Makers {
-        let (node, stop, hasher): (_, Stop, _) = (self.id, self.birth.stop, self.setup.hasher);
+    /// Returns the constructors for new generations of this node's replicas.
+    fn replica_factory(
+        &self,
+        placement: Arc<Placement>,
+        incarnation: Incarnation,
+    ) -> ReplicaFactory {
+        let (node, stop, hasher): (_, Stop, _) = (self.id, self.env.stop, self.setup.hasher);
         let (config, setting) = (self.config.clone(), self.config.clone());
         let placed = placement.clone();
-        Makers {
-            newborn: Box::new(move |id, generation| {
-                let partition =
-                    recovery::newborn(&config, &placement, id, node, generation, life, hasher);
+        ReplicaFactory {
+            empty: Box::new(move |id, generation| {
+                let partition = recovery::empty_partition(
+                    &config,
+                    &placement,
+                    id,
+                    node,
+                    generation,
+                    incarnation,
+                    hasher,
+                );
                 partition.map_err(|error| stop(&error.to_string())).ok()
             }),
             setup: Box::new(move |id, generation| {
-                recovery::setup(&setting, &placed, id, node, generation, life, hasher)
+                recovery::setup(&setting, &placed, id, node, generation, incarnation, hasher)
             }),
         }
     }
 
-    /// Tells each actor of the others. Mailboxes keep the order, so whatever a Peer brings finds every
-    /// book in place.
-    fn wire(&self, actors: &Actors, book: &Arc<Book>) {
+    /// Sends the router to every actor. Mailboxes preserve order, so each actor has the router
+    /// before it receives anything from a Peer.
+    fn wire(&self, actors: &Actors, router: &Arc<Router>) {
         let Actors { buckets, disk, peers, locks, coordinator } = actors;
         let log = disk.as_ref().map(|(log, _)| log);
         let archive = disk.as_ref().map(|(_, archive)| archive);
@@ -524,32 +577,34 @@ impl Plan {
             log.do_send(disk::Wire(buckets.clone(), archive.cloned()));
         }
         if let Some(archive) = archive {
-            archive.do_send(archive::Wire(book.clone()));
+            archive.do_send(snapshot_store::Wire(router.clone()));
         }
         let durability: Vec<Durability> =
             self.partitions().map(|id| self.config.class_of(id).durability).collect();
         for (number, bucket) in buckets.iter().enumerate() {
-            let link = |log: &Addr<Log>| {
-                disk::Link::new(log.clone(), number, durability.clone(), self.birth.stop)
+            let link = |log: &Addr<WalWriter>| {
+                disk::WalHandle::new(log.clone(), number, durability.clone(), self.env.stop)
             };
-            bucket.do_send(bucket::Wire(book.clone(), log.map(link)));
+            bucket.do_send(bucket::Wire(router.clone(), log.map(link)));
         }
-        book.users.do_send(users::Wire(book.clone()));
-        locks.do_send(lock_manager::Wire(book.clone()));
-        peers.values().for_each(|peer| peer.do_send(peer::Wire(book.clone(), log.cloned())));
-        coordinator.do_send(coordinator::Wire(book.clone(), log.cloned()));
+        router.users.do_send(users::Wire(router.clone()));
+        locks.do_send(lock_manager::Wire(router.clone()));
+        peers.values().for_each(|peer| peer.do_send(peer::Wire(router.clone(), log.cloned())));
+        coordinator.do_send(coordinator::Wire(router.clone(), log.cloned()));
     }
 }
 
-/// How strongly partitions of a class keep what they are given.
-fn strength(class: Class) -> Strength {
+/// Returns the durability level of the partitions of a storage class.
+fn durability_level(class: Class) -> DurabilityLevel {
     let survives = match class.durability {
-        Durability::None => Survives::Nothing,
-        // A copy that lost a prepared FLUSHALL with its power would send the flushed keys to the others.
-        Durability::Interval if class.is_eventual() => Survives::Power,
-        Durability::Interval => Survives::Process,
-        Durability::Sync => Survives::Power,
+        Durability::None => Persistence::Nothing,
+        // A replica that lost a prepared FLUSHALL in a power failure would send the flushed keys to
+        // the other replicas.
+        Durability::Interval if class.is_eventual() => Persistence::Power,
+        Durability::Interval => Persistence::Process,
+        Durability::Sync => Persistence::Power,
     };
-    // Each copy of an eventual table has a log of its own, which is out of reach with its node.
-    Strength { copies: if class.is_eventual() { 1 } else { class.replicas }, survives }
+    // Each replica of an eventual table has its own log, which is unavailable while its node is
+    // down.
+    DurabilityLevel { replicas: if class.is_eventual() { 1 } else { class.replicas }, survives }
 }

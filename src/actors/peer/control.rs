@@ -4,7 +4,7 @@
 //! and adds [`Packet::Busy`] when the watchdog reports long work. So the other node keeps receiving
 //! packets while the Peer's thread is stalled.
 
-use super::stream::{Line, read};
+use super::stream::{StreamSink, read};
 use super::{Closed, Peer};
 use crate::net::frame;
 use actix::Addr;
@@ -37,7 +37,7 @@ impl ControlThread {
         id: StreamId,
         opened: oneshot::Receiver<()>,
         peer: Addr<Peer>,
-    ) -> Line {
+    ) -> StreamSink {
         let (frames, queue) = mpsc::channel(QUEUED_WRITES_MAX);
         let (guard, dropped) = oneshot::channel();
         let (stream, busy) = (stream.detach(), self.busy.clone());
@@ -58,7 +58,7 @@ impl ControlThread {
                 }
             });
         });
-        Line::Control { frames, _guard: guard }
+        StreamSink::Control { frames, _guard: guard }
     }
 }
 

@@ -1,36 +1,37 @@
-//! What the other node says: each packet is checked and goes to the actor that it is for.
+//! Incoming packets: each one is validated and forwarded to the actor that handles it.
 //!
-//! A packet that no node of this version sends ends the link. Messages of the commit protocol that one
-//! read brought leave together, and keep their place among what else goes to the same actors.
+//! An invalid packet closes the link. The commit protocol messages from one read are delivered as a
+//! batch, without being reordered relative to other packets for the same actors.
 
 use super::requests::fail;
-use super::{Convey, Peer};
-use crate::actors::archive;
-use crate::actors::book::Book;
-use crate::actors::bucket::{self, Failure, MailHeard};
+use super::{Peer, SendPacket};
+use crate::actors::bucket::{self, Failure, PubSubAck};
 use crate::actors::coordinator;
+use crate::actors::router::Router;
+use crate::actors::snapshot_store;
 use crate::actors::users;
 use actix::{AsyncContext, Context, Handler, Message};
 use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now, PartitionId};
-use quorate_cluster::link::{StreamId, Word};
+use quorate_cluster::link::{LinkMessage, StreamId};
 use quorate_commands::Redis;
 use quorate_partition::PREPARE_LATE_MS;
-use quorate_pubsub::announcements::Announcement;
+use quorate_pubsub::updates::SubscriptionUpdate;
 use quorate_txn::protocol::ToPartition;
-use quorate_wire::{Extent, Packet, Relayed};
+use quorate_wire::{Packet, PacketBounds, Relayed};
 use smallvec::SmallVec;
 use std::sync::Arc;
 
-/// Why a node is cut off that is of another version, or mistaken.
+/// The reason for disconnecting a node that sends unknown opcodes, because of a version mismatch or
+/// a bug.
 pub(super) const UNKNOWN_OPERATIONS: &str = "it sent operations that do not exist";
 
-/// A word of the handshake, while the link does not stand.
+/// A handshake packet received before the link is up.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub(super) struct Spoken(pub(super) StreamId, pub(super) Packet);
+pub(super) struct HandshakeMessage(pub(super) StreamId, pub(super) Packet);
 
-/// Packets that one read brought.
+/// The packets from one read.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct Inbound {
@@ -40,18 +41,18 @@ pub(super) struct Inbound {
 
 impl Peer {
     fn receive(&mut self, stream: StreamId, packet: Packet, ctx: &mut Context<Self>) {
-        let Some(book) = self.book.clone() else { return };
-        let extent = Extent {
+        let Some(router) = self.router.clone() else { return };
+        let extent = PacketBounds {
             from: self.other,
-            placement: book.topology.placement(),
-            shared: book.shared_count(),
+            placement: router.topology.placement(),
+            virtual_partitions: router.shared_count(),
             nodes: &self.nodes,
         };
         if let Err(why) = packet.check(&extent) {
             return self.close(stream, &why, ctx);
         }
         match packet {
-            Packet::Execute { id, batch } => self.on_execute(stream, id, batch, &book, ctx),
+            Packet::Execute { id, batch } => self.on_execute(stream, id, batch, &router, ctx),
             Packet::Executed { id, replies } => {
                 if let Some((batch, answer)) = self.pending.remove(&id) {
                     if replies.len() > batch.len() {
@@ -59,10 +60,10 @@ impl Peer {
                         self.close(stream, "it answers what was not asked", ctx);
                         return;
                     }
-                    answer.give(batch, replies);
+                    answer.send(batch, replies);
                 }
             }
-            Packet::Piece { number, bytes, last } => {
+            Packet::Chunk { number, bytes, last } => {
                 let Some(known) = self.stream_mut(stream) else { return };
                 match known.incoming.take(number, &bytes, last) {
                     Ok(Some(packet)) => self.receive(stream, packet, ctx),
@@ -70,155 +71,170 @@ impl Peer {
                     Err(error) => self.close(stream, &error.to_string(), ctx),
                 }
             }
-            // A message for a partition that is not here would come straight back.
+            // Messages are delivered only to local replicas, because a forwarded one could bounce
+            // straight back.
             Packet::Partition(_, message, _) if !message.is_known::<Redis>() => {
                 self.close(stream, UNKNOWN_OPERATIONS, ctx);
             }
             Packet::Partition(to, message @ ToPartition::Prepare(_), proof)
-                if !proof.is_some_and(|proof| self.is_fresh(to, proof, &book)) =>
+                if !proof.is_some_and(|proof| self.is_fresh(to, proof, &router)) =>
             {
-                self.name_leader(to, book.node, &book, ctx);
-                self.deliver_expired(to, message, &book);
+                self.send_leader_hint(to, router.node, &router, ctx);
+                self.deliver_expired(to, message, &router);
             }
             Packet::Partition(to, message, _) => {
-                self.name_leader(to, book.node, &book, ctx);
-                self.dispatch.to_partition_here(&book, to, message);
+                self.send_leader_hint(to, router.node, &router, ctx);
+                self.dispatch.to_partition_here(&router, to, message);
             }
-            Packet::Raft(messages) => self.on_raft(messages, &book),
+            Packet::Raft(messages) => self.on_raft(messages, &router),
             Packet::Wake(waiters) => {
-                // What is for another node is not passed on.
-                for waiter in waiters.into_iter().filter(|waiter| waiter.node == book.node) {
-                    self.dispatch.to_client(&book, waiter);
+                // Wake-ups for other nodes are not forwarded.
+                for waiter in waiters.into_iter().filter(|waiter| waiter.node == router.node) {
+                    self.dispatch.to_client(&router, waiter);
                 }
             }
-            // That this node leads is learnt from its own replica.
-            Packet::Leads(_, node, _) if node == book.node => {}
-            Packet::Leads(partition, node, term) => book.hear_of_leader(partition, node, term),
-            Packet::Announced(announcement) => {
-                let Announcement { arbiter, number, .. } = announcement;
-                let (learnt, peer) = (book.learn(self.other, announcement), ctx.address());
+            // This node learns of its own leadership only from its own replica.
+            Packet::Leads(_, node, _) if node == router.node => {}
+            Packet::Leads(partition, node, term) => router.record_leader(partition, node, term),
+            Packet::SubscriptionUpdate(announcement) => {
+                let SubscriptionUpdate { arbiter: worker, number, .. } = announcement;
+                let (learnt, peer) =
+                    (router.broadcast_subscriptions(self.other, announcement), ctx.address());
                 actix_rt::spawn(async move {
                     learnt.await;
-                    peer.do_send(Convey(Packet::Known { arbiter, number }));
+                    peer.do_send(SendPacket(Packet::SubscriptionAck { worker, number }));
                 });
             }
-            Packet::Published { arbiter, number, arbiters, bytes } => {
-                let taken = book.mail(None, arbiters, bytes.into_vec().into());
+            Packet::Published { worker, number, workers, bytes } => {
+                let taken = router.deliver_messages(None, workers, bytes.into_vec().into());
                 let peer = ctx.address();
                 actix_rt::spawn(async move {
                     taken.await;
-                    peer.do_send(Convey(Packet::Arrived { arbiter, number }));
+                    peer.do_send(SendPacket(Packet::PublishAck { worker, number }));
                 });
             }
-            Packet::Known { arbiter, number } => {
-                if let Some(bucket) = book.buckets.get(usize::from(arbiter)) {
-                    bucket.do_send(MailHeard::Announcement(self.other, number));
+            Packet::SubscriptionAck { worker, number } => {
+                if let Some(bucket) = router.buckets.get(usize::from(worker)) {
+                    bucket.do_send(PubSubAck::RemoteUpdate(self.other, number));
                 }
             }
-            Packet::Arrived { arbiter, number } => {
-                if let Some(bucket) = book.buckets.get(usize::from(arbiter)) {
-                    bucket.do_send(MailHeard::Post(self.other, number));
+            Packet::PublishAck { worker, number } => {
+                if let Some(bucket) = router.buckets.get(usize::from(worker)) {
+                    bucket.do_send(PubSubAck::Published(self.other, number));
                 }
             }
             Packet::Replicas(generations) => {
                 let latest = generations.iter().map(|(_, generation)| *generation).max();
-                self.see(latest.unwrap_or_default(), ctx);
-                for bucket in &book.buckets {
-                    bucket.do_send(bucket::Reborn(self.other, generations.clone()));
+                self.record_generation(latest.unwrap_or_default(), ctx);
+                for bucket in &router.buckets {
+                    bucket.do_send(bucket::ReplicaGenerations(self.other, generations.clone()));
                 }
             }
             Packet::Verified(partitions) => {
-                book.coordinator.do_send(coordinator::Verified(self.other, partitions));
+                router.coordinator.do_send(coordinator::Verified(self.other, partitions));
             }
             Packet::Transfer(transfer) => {
-                if let Some(archive) = &book.archive {
-                    archive.do_send(archive::Carried(self.other, transfer));
+                if let Some(archive) = &router.archive {
+                    archive.do_send(snapshot_store::TransferReceived(self.other, transfer));
                 }
             }
-            Packet::Coordinator(message) => self.dispatch.to_coordinator(&book, book.node, message),
-            Packet::Relay(to, relayed) => match book.peers.get(&to) {
-                // Not asked to be relayed again, so it goes no further than one node.
+            Packet::Coordinator(message) => {
+                self.dispatch.to_coordinator(&router, router.node, message)
+            }
+            Packet::Relay(to, relayed) => match router.peers.get(&to) {
+                // The packet is forwarded unwrapped, so it is relayed at most once.
                 Some(peer) => {
                     if let Relayed::Partition(partition, _) = &relayed {
-                        self.name_leader(*partition, to, &book, ctx);
+                        self.send_leader_hint(*partition, to, &router, ctx);
                     }
-                    peer.do_send(Convey(relayed.into()));
+                    peer.do_send(SendPacket(relayed.into()));
                 }
                 None => self.close(stream, "it wants this node told by itself", ctx),
             },
-            Packet::Users(news) => book.users.do_send(users::Heard(self.other, *news)),
+            Packet::Users(news) => router.users.do_send(users::UsersMessage(self.other, *news)),
             Packet::Ready => {
-                if let Some(life) = self.link.life() {
-                    book.coordinator.do_send(coordinator::NodeReady(self.other, life));
+                if let Some(incarnation) = self.link.incarnation() {
+                    router.coordinator.do_send(coordinator::NodeReady(self.other, incarnation));
                 }
             }
-            Packet::Claim(nonce) => self.hear(stream, Word::Claim(nonce), ctx),
-            Packet::Yours(nonce, yours) => self.hear(stream, Word::Yours(nonce, yours), ctx),
+            Packet::Claim(nonce) => self.on_link_message(stream, LinkMessage::Claim(nonce), ctx),
+            Packet::ClaimReply(nonce, yours) => {
+                self.on_link_message(stream, LinkMessage::Yours(nonce, yours), ctx)
+            }
             Packet::Ping { number, seen, abandoned, busy } => {
-                self.hear(stream, Word::Ping { number, seen, abandoned, busy }, ctx);
+                self.on_link_message(
+                    stream,
+                    LinkMessage::Ping { number, seen, abandoned, busy },
+                    ctx,
+                );
                 let now = (self.clock)();
                 if let Some(age_ms) = busy.and_then(|sent| sent.age_ms(now)) {
                     self.link.confirm_busy(self.elapsed.at(now).saturating_sub(age_ms));
                 }
                 self.renew_lease();
             }
-            Packet::Keepalive => self.hear(stream, Word::Keepalive, ctx),
-            Packet::Pong(number) => self.hear(stream, Word::Pong(number), ctx),
-            Packet::Busy(stamp) => self.hear(stream, Word::Busy(stamp), ctx),
+            Packet::Keepalive => self.on_link_message(stream, LinkMessage::Keepalive, ctx),
+            Packet::Pong(number) => self.on_link_message(stream, LinkMessage::Pong(number), ctx),
+            Packet::Busy(stamp) => self.on_link_message(stream, LinkMessage::Busy(stamp), ctx),
             Packet::Hello(_) => self.close(stream, "it introduced itself twice", ctx),
             Packet::Refused => self.close(stream, "it refuses this node", ctx),
         }
     }
 
-    /// Tells the other node who leads a partition, if it has addressed a third. A node that has no link to
-    /// a new leader hears of it in no other way, and its votes would go astray for as long as that lasts.
-    fn name_leader(
+    /// Sends the other node the partition's leader, if it has addressed a different node. A node
+    /// without a link to the new leader has no other way to learn of it, and would keep sending its
+    /// votes to the wrong node.
+    fn send_leader_hint(
         &mut self,
         partition: PartitionId,
         addressed: NodeId,
-        book: &Book,
+        router: &Router,
         ctx: &mut Context<Self>,
     ) {
-        let Some((leader, term)) = book.topology.leader_and_term(partition) else { return };
-        if leader != addressed && leader != self.other && book.is_replicated(partition) {
+        let Some((leader, term)) = router.topology.leader_and_term(partition) else { return };
+        if leader != addressed && leader != self.other && router.is_replicated(partition) {
             self.queue(&Packet::Leads(partition, leader, term), ctx);
         }
     }
 
-    fn hear(&mut self, stream: StreamId, word: Word, ctx: &mut Context<Self>) {
+    fn on_link_message(&mut self, stream: StreamId, message: LinkMessage, ctx: &mut Context<Self>) {
         let now = self.now_ms();
-        if !self.link.hear(stream, word, now, &mut self.effects) {
+        if !self.link.on_message(stream, message, now, &mut self.effects) {
             self.close(stream, "it says what has no place there", ctx);
         }
-        self.carry(ctx);
+        self.apply_effects(ctx);
     }
 
-    /// Passes on the messages of the commit protocol that were received.
+    /// Delivers the commit protocol messages received so far.
     fn deliver(&mut self) {
-        if let Some(book) = &self.book {
-            self.dispatch.send(book);
+        if let Some(router) = &self.router {
+            self.dispatch.send(router);
         }
     }
 
-    /// Passes on a prepare with an expired deadline, so that its partition refuses to vote.
-    fn deliver_expired(&mut self, to: PartitionId, prepare: ToPartition, book: &Book) {
+    /// Delivers a prepare with an expired deadline, so that its partition refuses to vote.
+    fn deliver_expired(&mut self, to: PartitionId, prepare: ToPartition, router: &Router) {
         self.deliver();
         let until = self.dispatch.until.replace(Now::default());
-        self.dispatch.to_partition_here(book, to, prepare);
+        self.dispatch.to_partition_here(router, to, prepare);
         self.deliver();
         self.dispatch.until = until;
     }
 
-    /// Gives each Bucket the messages for its partitions.
-    fn on_raft(&mut self, messages: Vec<(PartitionId, serde_bytes::ByteBuf)>, book: &Arc<Book>) {
+    /// Forwards raft messages to the Buckets that hold their partitions.
+    fn on_raft(
+        &mut self,
+        messages: Vec<(PartitionId, serde_bytes::ByteBuf)>,
+        router: &Arc<Router>,
+    ) {
         let mut shares: SmallVec<[Vec<(PartitionId, Bytes)>; 4]> =
-            book.buckets.iter().map(|_| Vec::new()).collect();
+            router.buckets.iter().map(|_| Vec::new()).collect();
         for (partition, message) in messages {
-            if let Some(bucket) = book.placed.get(partition.index()).copied().flatten() {
+            if let Some(bucket) = router.placed.get(partition.index()).copied().flatten() {
                 shares[bucket].push((partition, message.into_vec().into()));
             }
         }
-        for (bucket, messages) in book.buckets.iter().zip(shares) {
+        for (bucket, messages) in router.buckets.iter().zip(shares) {
             if !messages.is_empty() {
                 bucket.do_send(bucket::Raft { from: self.other, messages });
             }
@@ -226,12 +242,16 @@ impl Peer {
     }
 }
 
-impl Handler<Spoken> for Peer {
+impl Handler<HandshakeMessage> for Peer {
     type Result = ();
 
-    fn handle(&mut self, Spoken(stream, word): Spoken, ctx: &mut Context<Self>) {
+    fn handle(
+        &mut self,
+        HandshakeMessage(stream, message): HandshakeMessage,
+        ctx: &mut Context<Self>,
+    ) {
         if self.link.has(stream) {
-            self.receive(stream, word, ctx);
+            self.receive(stream, message, ctx);
         }
     }
 }
@@ -243,19 +263,20 @@ impl Handler<Inbound> for Peer {
         let Inbound { stream, packets } = inbound;
         if packets
             .iter()
-            .any(|packet| matches!(packet, Packet::Partition(..) | Packet::Piece { .. }))
+            .any(|packet| matches!(packet, Packet::Partition(..) | Packet::Chunk { .. }))
         {
             let now = (self.clock)();
             let until_ms = self.link.serves_until().saturating_add(PREPARE_LATE_MS);
             self.dispatch.until = Some(now.plus(until_ms.saturating_sub(self.elapsed.at(now))));
         }
         let now = self.now_ms();
-        self.link.heard(stream, now);
+        self.link.on_packet(stream, now);
         for packet in packets {
             if !self.link.has(stream) {
                 break;
             }
-            // What goes to the same actors as these keeps its place among them.
+            // Deliver the batched messages first, to preserve the order of packets for the same
+            // actors.
             if !matches!(packet, Packet::Partition(..) | Packet::Coordinator(_) | Packet::Wake(_)) {
                 self.deliver();
             }

@@ -1,16 +1,16 @@
-//! Batches that a node asks the other one to execute, and their replies: what is asked here, what is
-//! asked from there, and what is answered while the other node is suspected or after it was lost.
+//! Remote execution of batches: outgoing requests, incoming requests, and the replies given when
+//! the other node is suspected or disconnected.
 //!
-//! A batch is answered once. One whose link was lost is *adrift*: the node may still execute it, until
-//! the link says that it is final.
+//! Each batch is answered exactly once. A batch whose link has broken is *orphaned*: the other node
+//! may still execute it, until the link reports that its outcome is final.
 
 use super::Peer;
 use super::inbound::UNKNOWN_OPERATIONS;
-use crate::actors::book::Book;
-use crate::actors::bucket::{Answer, Execute, Failure, ServingLease, not_executed};
+use crate::actors::bucket::{Execute, Failure, ReplyTo, ServingLease, not_executed};
+use crate::actors::router::Router;
 use actix::{AsyncContext, Context, Handler, Message};
 use quorate_base::ids::{NodeId, Now, PartitionId};
-use quorate_batch::machine::Machine;
+use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::round;
 use quorate_batch::{Batch, Op, OpCode, Replies};
@@ -21,49 +21,49 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// A Bucket answers what the other node asked.
+/// A Bucket's replies to a request from the other node.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Answered {
-    /// The stream that asked.
+pub struct RequestCompleted {
+    /// The stream on which the request arrived.
     pub stream: u64,
-    /// The request's id there.
+    /// The request's id on that stream.
     pub id: u64,
-    /// The operations, for their buffers.
+    /// The operations, returned so that their buffers can be reused.
     pub batch: Batch,
-    /// Their replies.
+    /// The replies.
     pub replies: Replies,
 }
 
 impl Peer {
-    /// Gives up what need not wait for the node any more, while that is suspected or lost.
-    pub(super) fn give_up(&mut self) {
-        let Some(book) = self.book.clone() else { return };
+    /// Fails the requests that no longer need to wait for a suspected or disconnected node.
+    pub(super) fn fail_abandoned(&mut self) {
+        let Some(router) = self.router.clone() else { return };
         let other = self.other;
-        for (batch, _) in self.pending.values().chain(&self.adrift) {
-            batch.heads().for_each(|head| book.avoid(other, head.partition));
+        for (batch, _) in self.pending.values().chain(&self.orphaned) {
+            batch.heads().for_each(|head| router.avoid(other, head.partition));
         }
-        let settled = |batch: &Batch| is_settled(batch, other, &book);
+        let settled = |batch: &Batch| can_abandon(batch, other, &router);
         for (_, (batch, answer)) in self.pending.extract_if(.., |_, (batch, _)| settled(batch)) {
             fail(answer, batch, Failure::Unknown(other));
         }
-        // Of writes it is known when they are final, and that is soon.
+        // Orphaned writes wait until the link reports them final, which happens soon.
         let only_reads = |batch: &Batch| batch.heads().all(|head| reads(head.code));
         let settled = |batch: &Batch| only_reads(batch) && settled(batch);
-        for (batch, answer) in self.adrift.extract_if(.., |(batch, _)| settled(batch)) {
+        for (batch, answer) in self.orphaned.extract_if(.., |(batch, _)| settled(batch)) {
             fail(answer, batch, Failure::Unknown(other));
         }
     }
 
-    /// The replies to operations that cannot even be sent: another node may lead a partition with
-    /// copies soon.
+    /// Returns the replies for a batch that cannot be sent. Operations on replicated partitions are
+    /// marked for a retry, because another node may soon lead them.
     fn unreachable(&self, batch: &Batch) -> Replies {
         let mut replies = Replies::default();
         for (index, head) in batch.heads().enumerate() {
-            match self.book.as_ref().is_some_and(|book| book.is_replicated(head.partition)) {
+            match self.router.as_ref().is_some_and(|router| router.is_replicated(head.partition)) {
                 true => {
-                    if let Some(book) = &self.book {
-                        book.avoid(self.other, head.partition);
+                    if let Some(router) = &self.router {
+                        router.avoid(self.other, head.partition);
                     }
                     replies.not_leader.push(index as u32);
                 }
@@ -91,15 +91,15 @@ impl Peer {
 
     /// Returns the proof of freshness for a prepare that is about to be sent.
     pub(super) fn prove_fresh(&mut self, to: PartitionId) -> Option<FreshnessProof> {
-        let (leader, term) = self.book.as_ref()?.topology.leader_and_term(to)?;
+        let (leader, term) = self.router.as_ref()?.topology.leader_and_term(to)?;
         (leader == self.other).then(|| FreshnessProof { id: self.link.next_request(), term })
     }
 
     /// Returns whether the serving lease covers a prepare. A coordinator stops waiting for a vote if it
     /// suspects this node, or if the partition has had another leader in the meantime.
-    pub(super) fn is_fresh(&self, to: PartitionId, proof: FreshnessProof, book: &Book) -> bool {
-        let is_past = |(_, term)| term > proof.term && book.is_replicated(to);
-        !self.link.is_revoked(proof.id) && !book.topology.leader_and_term(to).is_some_and(is_past)
+    pub(super) fn is_fresh(&self, to: PartitionId, proof: FreshnessProof, router: &Router) -> bool {
+        let is_past = |(_, term)| term > proof.term && router.is_replicated(to);
+        !self.link.is_revoked(proof.id) && !router.topology.leader_and_term(to).is_some_and(is_past)
     }
 
     pub(super) fn on_execute(
@@ -107,7 +107,7 @@ impl Peer {
         stream: u64,
         id: u64,
         batch: Batch,
-        book: &Arc<Book>,
+        router: &Arc<Router>,
         ctx: &mut Context<Self>,
     ) {
         if !Redis::knows_all(batch.heads()) {
@@ -115,7 +115,7 @@ impl Peer {
             return;
         }
         let placed = |head: quorate_batch::OpHead| {
-            book.placed.get(head.partition.index()).copied().flatten()
+            router.placed.get(head.partition.index()).copied().flatten()
         };
         let first = batch.heads().next().and_then(placed);
         let together = batch.heads().all(|head| placed(head) == first);
@@ -125,12 +125,12 @@ impl Peer {
         }
         // The Bucket checks the lease just before it executes the batch.
         let answer =
-            Answer::Peer { peer: ctx.address(), stream, id, lease: self.lease.subscribe() };
+            ReplyTo::Peer { peer: ctx.address(), stream, id, lease: self.lease.subscribe() };
         if together {
-            let bucket = &book.buckets[first.unwrap_or(0)];
+            let bucket = &router.buckets[first.unwrap_or(0)];
             bucket.do_send(Execute { batch, replies: Replies::default(), answer });
         } else {
-            actix_rt::spawn(split(batch, answer, self.lease.subscribe(), book.clone()));
+            actix_rt::spawn(split(batch, answer, self.lease.subscribe(), router.clone()));
         }
     }
 }
@@ -141,11 +141,11 @@ impl Handler<Execute> for Peer {
     fn handle(&mut self, execute: Execute, ctx: &mut Context<Self>) {
         let Execute { batch, answer, .. } = execute;
         let replicated =
-            |book: &Arc<Book>| batch.heads().all(|head| book.is_replicated(head.partition));
+            |router: &Arc<Router>| batch.heads().all(|head| router.is_replicated(head.partition));
         let is_up = self.link.is_up();
-        if !is_up || self.link.is_suspected() && self.book.as_ref().is_some_and(replicated) {
+        if !is_up || self.link.is_suspected() && self.router.as_ref().is_some_and(replicated) {
             let replies = self.unreachable(&batch);
-            answer.give(batch, replies);
+            answer.send(batch, replies);
             return;
         }
         let id = self.link.next_request();
@@ -157,32 +157,34 @@ impl Handler<Execute> for Peer {
         } else if self.link.is_up() {
             self.pending.insert(id, (batch, answer));
         } else {
-            // Cut off by this very packet, which may have left in part: not whole, so not executed.
+            // This packet overflowed the queue and closed the link. At most a part of it was sent,
+            // so it was not executed.
             let replies = self.unreachable(&batch);
-            answer.give(batch, replies);
+            answer.send(batch, replies);
         }
     }
 }
 
-impl Handler<Answered> for Peer {
+impl Handler<RequestCompleted> for Peer {
     type Result = ();
 
-    fn handle(&mut self, answered: Answered, ctx: &mut Context<Self>) {
-        let Answered { stream, id, replies, .. } = answered;
-        // What cannot be told was executed all the same: the other node must not take it for refused.
+    fn handle(&mut self, answered: RequestCompleted, ctx: &mut Context<Self>) {
+        let RequestCompleted { stream, id, replies, .. } = answered;
+        // The batch was executed even if its replies are too large to send. Close the link, so that
+        // the other node does not treat it as rejected.
         if self.link.has(stream) && !self.queue(&Packet::Executed { id, replies }, ctx) {
             self.close(stream, "its replies are too long to be told", ctx);
         }
     }
 }
 
-/// Whether a batch that node `other` was asked for need not wait for it any more: whatever it writes
-/// is led elsewhere by now, so what `other` proposed of it before is in the log of its successors or
-/// nowhere. A partition without copies has no other node to ask.
-fn is_settled(batch: &Batch, other: NodeId, book: &Book) -> bool {
+/// Returns whether a batch sent to `other` can stop waiting for that node. That is so if all
+/// partitions that it writes have another leader: any entry that `other` proposed is then either in
+/// the new leader's log or lost for good. An unreplicated partition has no other node to retry on.
+fn can_abandon(batch: &Batch, other: NodeId, router: &Router) -> bool {
     batch.heads().all(|head| {
-        let elsewhere = book.leader(head.partition) != other;
-        book.is_replicated(head.partition) && (reads(head.code) || elsewhere)
+        let elsewhere = router.leader(head.partition) != other;
+        router.is_replicated(head.partition) && (reads(head.code) || elsewhere)
     })
 }
 
@@ -190,29 +192,33 @@ fn reads(code: OpCode) -> bool {
     Redis::access(code) == Access::Read
 }
 
-/// Serves a batch whose partitions lie with several Buckets of this node.
-async fn split(batch: Batch, answer: Answer, lease: ServingLease, book: Arc<Book>) {
+/// Executes a batch whose partitions belong to several Buckets of this node.
+async fn split(batch: Batch, answer: ReplyTo, lease: ServingLease, router: Arc<Router>) {
     let place =
-        |op: &Op<'_>| book.placed.get(op.head.partition.index()).copied().flatten().unwrap_or(0);
+        |op: &Op<'_>| router.placed.get(op.head.partition.index()).copied().flatten().unwrap_or(0);
     let mut waiting = Vec::new();
-    for (bucket, share) in round::spread(&batch, place) {
-        let (told, outcome) = oneshot::channel();
-        let answer = Answer::Split(told, lease.clone());
-        book.buckets[bucket].do_send(Execute { batch: share, replies: Replies::default(), answer });
+    for (bucket, share) in round::split(&batch, place) {
+        let (sender, outcome) = oneshot::channel();
+        let answer = ReplyTo::Split(sender, lease.clone());
+        router.buckets[bucket].do_send(Execute {
+            batch: share,
+            replies: Replies::default(),
+            answer,
+        });
         waiting.push((bucket, outcome));
     }
     let mut done: BTreeMap<usize, Replies> = BTreeMap::new();
     for (bucket, outcome) in waiting {
-        // Without an answer the node is stopping, and its stream with it.
+        // A missing reply means that the node is stopping, which also closes the connection.
         let Ok(Ok((_, replies))) = outcome.await else { return };
         done.insert(bucket, replies);
     }
     let replies = round::gather::<Redis>(&batch, place, &done);
-    answer.give(batch, replies);
+    answer.send(batch, replies);
 }
 
-pub(super) fn fail(answer: Answer, batch: Batch, failure: Failure) {
-    if let Answer::Session(session) = answer {
+pub(super) fn fail(answer: ReplyTo, batch: Batch, failure: Failure) {
+    if let ReplyTo::Session(session) = answer {
         drop(session.send(Err((batch, failure))));
     }
 }

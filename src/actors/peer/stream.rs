@@ -1,11 +1,10 @@
-//! One stream to the other node: the buffers of what leaves, and the task that reads what comes.
+//! One connection to another node: its output buffers and its reader task.
 //!
-//! A long packet leaves in pieces, each of them once all else is written. Packets are read from a stream
-//! only once the link stands. Until then its reader passes on the words of the handshake and nothing
-//! else.
+//! A large packet is sent in chunks, each after all other queued data has been written. Until the
+//! link is up, the reader forwards only handshake packets.
 
 use super::handshake::HELLO_BYTES_MAX;
-use super::inbound::{Inbound, Spoken};
+use super::inbound::{HandshakeMessage, Inbound};
 use super::{Closed, Peer};
 use crate::net::frame::{
     self, FRAME_BYTES_MAX, FrameError, Incoming, Outgoing, PIECE_BYTES, PIECES_BYTES_MAX,
@@ -13,7 +12,7 @@ use crate::net::frame::{
 use actix::{Addr, SpawnHandle};
 use quorate_base::ids::PartitionId;
 use quorate_cluster::link::StreamId;
-use quorate_consensus::is_beat;
+use quorate_consensus::is_heartbeat;
 use quorate_transport::stream::{Reader, Writer};
 use quorate_wire::Packet;
 use std::io;
@@ -23,47 +22,49 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
-/// Why a stream ended that its other end closed in order: as a process does that ends, whatever ends
-/// it, unless it leaves words unread.
-pub(super) const CLOSED_THERE: &str = "it closed the stream";
+/// The reason recorded when the other side closes the connection cleanly. That happens whenever its
+/// process exits, unless it leaves input unread.
+pub(super) const CLOSED_BY_PEER: &str = "it closed the stream";
 
-/// Bytes of a buffer that a stream keeps when all of it is written.
+/// The capacity, in bytes, that an empty buffer retains.
 const BUFFER_BYTES_KEPT: usize = 1 << 20;
 
-/// Pieces of long packets that a stream is given in one turn of the arbiter.
+/// The maximum number of chunks written per turn of the event loop.
 const PIECES_AT_ONCE: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct Stream {
     pub(super) id: StreamId,
-    pub(super) line: Rc<Line>,
-    /// Has the reader pass on packets, once the link stands.
+    pub(super) sink: Rc<StreamSink>,
+    /// Signalled when the link is up, so that the reader starts forwarding packets.
     pub(super) open: Option<oneshot::Sender<()>>,
     pub(super) out: Vec<u8>,
     pub(super) written: usize,
-    /// Long batches and replies: their pieces go to `out` once it is written.
+    /// Large outgoing packets. Their chunks move to `out` when it is empty.
     pub(super) outgoing: Outgoing,
-    /// Those that have come in part.
+    /// Large incoming packets that are partly received.
     pub(super) incoming: Incoming,
-    /// The socket is full and will say when it is not, or was given enough for one turn.
+    /// The task that resumes writing, if the socket is full or has had its quota for this turn.
     pub(super) blocked: Option<SpawnHandle>,
 }
 
 /// The destination of a stream's bytes. Dropping it closes the socket.
 #[derive(Debug)]
-pub(super) enum Line {
+pub(super) enum StreamSink {
     /// The socket of a data connection, and the task that reads it.
     Data { writer: Writer, reader: JoinHandle<()> },
     /// The queue of the task that serves a control connection. The task exits when `_guard` is dropped.
     Control { frames: mpsc::Sender<Vec<u8>>, _guard: oneshot::Sender<()> },
 }
 
-impl Line {
+impl StreamSink {
     /// Waits until a write may succeed.
     pub(super) async fn writable(&self) -> io::Result<()> {
         match self {
-            Line::Data { writer, .. } => std::future::poll_fn(|task| writer.poll_ready(task)).await,
-            Line::Control { frames, .. } => {
+            StreamSink::Data { writer, .. } => {
+                std::future::poll_fn(|task| writer.poll_ready(task)).await
+            }
+            StreamSink::Control { frames, .. } => {
                 drop(frames.reserve().await);
                 Ok(())
             }
@@ -74,8 +75,8 @@ impl Line {
     /// its task receives whole frames.
     fn write(&self, bytes: &[u8]) -> io::Result<usize> {
         match self {
-            Line::Data { writer, .. } => writer.try_write(bytes),
-            Line::Control { frames, .. } => {
+            StreamSink::Data { writer, .. } => writer.try_write(bytes),
+            StreamSink::Control { frames, .. } => {
                 match frames.try_reserve() {
                     Ok(permit) => permit.send(bytes.to_vec()),
                     Err(TrySendError::Full(())) => return Err(io::ErrorKind::WouldBlock.into()),
@@ -88,33 +89,33 @@ impl Line {
     }
 }
 
-impl Drop for Line {
+impl Drop for StreamSink {
     fn drop(&mut self) {
         // The reader of a stalled connection would never see the end of the stream.
-        if let Line::Data { reader, .. } = self {
+        if let StreamSink::Data { reader, .. } = self {
             reader.abort();
         }
     }
 }
 
 impl Stream {
-    /// Queues a packet. A long one leaves in pieces, and once one does whose place matters,
-    /// everything follows it that comes later to the same actors: only beats may overtake it.
+    /// Queues a packet. A large packet is sent in chunks. If its order matters, all later packets
+    /// for the same actors queue behind it; only raft heartbeats may overtake it.
     pub(super) fn push(&mut self, packet: &Packet) -> Result<(), FrameError> {
-        let follows = self.outgoing.is_in_order();
+        let follows = self.outgoing.has_ordered();
         match packet {
             Packet::Execute { batch, .. } if batch.bytes() > PIECE_BYTES => {
-                // Its entry of the log has to fit a frame.
+                // The batch's log entry must fit in one frame.
                 self.outgoing.push(packet, FRAME_BYTES_MAX)
             }
             Packet::Executed { replies, .. } if replies.bytes.len() > PIECE_BYTES => {
                 self.outgoing.push(packet, PIECES_BYTES_MAX)
             }
             Packet::Raft(messages) if follows || is_long(messages) => {
-                let (beats, rest): (Vec<_>, Vec<_>) =
-                    messages.iter().cloned().partition(|(_, message)| is_beat(message));
-                if !beats.is_empty() {
-                    frame::push(&Packet::Raft(beats), &mut self.out)?;
+                let (heartbeats, rest): (Vec<_>, Vec<_>) =
+                    messages.iter().cloned().partition(|(_, message)| is_heartbeat(message));
+                if !heartbeats.is_empty() {
+                    frame::push(&Packet::Raft(heartbeats), &mut self.out)?;
                 }
                 match rest.is_empty() {
                     true => Ok(()),
@@ -123,8 +124,8 @@ impl Stream {
             }
             Packet::Partition(..)
             | Packet::Coordinator(_)
-            | Packet::Announced(_)
-            | Packet::Known { .. }
+            | Packet::SubscriptionUpdate(_)
+            | Packet::SubscriptionAck { .. }
             | Packet::Published { .. }
                 if follows =>
             {
@@ -132,7 +133,7 @@ impl Stream {
             }
             Packet::Partition(..)
             | Packet::Coordinator(_)
-            | Packet::Announced(_)
+            | Packet::SubscriptionUpdate(_)
             | Packet::Published { .. } => {
                 let begun = self.out.len();
                 frame::push(packet, &mut self.out)?;
@@ -145,17 +146,17 @@ impl Stream {
         }
     }
 
-    /// Gives up the room of what is written, once that is most of it: a stream that is never
-    /// quite empty must not keep all that it has ever carried.
-    fn give_up_written(&mut self) {
+    /// Discards the written prefix once it exceeds half of the buffer. Otherwise a buffer that
+    /// never empties would grow without bound.
+    fn discard_written(&mut self) {
         if self.written > self.out.len() / 2 {
             self.out.drain(..self.written);
             self.written = 0;
         }
     }
 
-    /// Writes what is queued; tells whether all of it is gone. A piece of what is long is queued
-    /// when nothing else is, so that whatever is said meanwhile waits for one piece at most.
+    /// Writes queued data, and returns whether all of it was written. A chunk of a large packet is
+    /// added only when the buffer is empty, so a new packet waits for at most one chunk.
     pub(super) fn write(&mut self) -> io::Result<bool> {
         for _ in 0..PIECES_AT_ONCE {
             if !self.write_out()? {
@@ -171,11 +172,11 @@ impl Stream {
 
     fn write_out(&mut self) -> io::Result<bool> {
         while self.written < self.out.len() {
-            match self.line.write(&self.out[self.written..]) {
+            match self.sink.write(&self.out[self.written..]) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(bytes) => self.written += bytes,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.give_up_written();
+                    self.discard_written();
                     return Ok(false);
                 }
                 Err(error) => return Err(error),
@@ -192,8 +193,8 @@ fn is_long(messages: &[(PartitionId, serde_bytes::ByteBuf)]) -> bool {
     messages.iter().map(|(_, message)| message.len()).sum::<usize>() > PIECE_BYTES
 }
 
-/// Reads a stream to its end and passes its packets on, one message a read. Waiting for the Peer
-/// to take them pushes back on the sender.
+/// Reads a connection until it closes, and sends the Peer one message per read. Waiting for the
+/// Peer applies backpressure to the sender.
 pub(super) async fn read(
     mut reader: Reader,
     mut buffer: Vec<u8>,
@@ -219,7 +220,7 @@ pub(super) async fn read(
         }
         buffer.reserve(frame::missing(&buffer).clamp(16 << 10, 1 << 20));
         match reader.read_buf(&mut buffer).await {
-            Ok(0) => break CLOSED_THERE.into(),
+            Ok(0) => break CLOSED_BY_PEER.into(),
             Ok(_) => {}
             Err(error) => break error.to_string(),
         }
@@ -227,8 +228,8 @@ pub(super) async fn read(
     peer.do_send(Closed { stream, why });
 }
 
-/// Passes on the words of the handshake until the link stands. What comes after them is not read
-/// before that, and only a node of the cluster is listened to for longer than a word.
+/// Forwards handshake packets until the link is up. Other packets stay unread until then, so an
+/// unverified sender cannot make this node buffer more than one handshake packet.
 async fn shake_hands(
     reader: &mut Reader,
     buffer: &mut Vec<u8>,
@@ -236,20 +237,20 @@ async fn shake_hands(
     mut opened: oneshot::Receiver<()>,
     peer: &Addr<Peer>,
 ) -> Result<(), String> {
-    let replaced = |_| CLOSED_THERE.to_owned();
+    let replaced = |_| CLOSED_BY_PEER.to_owned();
     loop {
-        let is_word = frame::missing(buffer) <= HELLO_BYTES_MAX;
+        let is_small = frame::missing(buffer) <= HELLO_BYTES_MAX;
         match frame::peek(buffer) {
-            Ok(Some((packet @ (Packet::Claim(_) | Packet::Yours(..)), bytes))) => {
+            Ok(Some((packet @ (Packet::Claim(_) | Packet::ClaimReply(..)), bytes))) => {
                 buffer.drain(..bytes);
-                if peer.send(Spoken(stream, packet)).await.is_err() {
-                    return Err(CLOSED_THERE.into());
+                if peer.send(HandshakeMessage(stream, packet)).await.is_err() {
+                    return Err(CLOSED_BY_PEER.into());
                 }
                 continue;
             }
             Ok(Some((Packet::Hello(_), _))) => return Err("it introduced itself twice".into()),
             Ok(Some(_)) => return opened.await.map_err(replaced),
-            Ok(None) if !is_word => return opened.await.map_err(replaced),
+            Ok(None) if !is_small => return opened.await.map_err(replaced),
             Ok(None) => {}
             Err(error) => return Err(error.to_string()),
         }
@@ -258,7 +259,7 @@ async fn shake_hands(
             biased;
             told = &mut opened => return told.map_err(replaced),
             read = reader.read_buf(buffer) => match read {
-                Ok(0) => return Err(CLOSED_THERE.into()),
+                Ok(0) => return Err(CLOSED_BY_PEER.into()),
                 Ok(_) => {}
                 Err(error) => return Err(error.to_string()),
             },

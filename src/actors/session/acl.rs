@@ -15,7 +15,7 @@ use quorate_commands::NOT_AN_INTEGER;
 use quorate_commands::acl::AclCommand;
 use quorate_commands::argv::Argv;
 use quorate_commands::connection::{HelloOptions, hello};
-use quorate_commands::node_query::{Question, Selection};
+use quorate_commands::node_query::{ClientFilter, WorkerRequest};
 use quorate_commands::reply::Reply;
 use quorate_commands::settings::REQUIREPASS;
 use quorate_store::number::parse_int;
@@ -27,17 +27,17 @@ const HELLO_FIRST: &str = "NOAUTH HELLO must be called with the client already a
     HELLO AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol \
     version at the same time";
 
-/// The longest password that is made.
+/// The maximum length of a generated password, in bits.
 const PASSWORD_BITS_MAX: usize = 4096;
 
-/// The number that a subcommand may be given.
+/// Parses a subcommand's optional numeric argument, with `usual` as the default.
 fn number(argv: Argv<'_>, usual: i64) -> Result<usize, &'static str> {
     let number = if argv.len() > 2 { parse_int(argv.get(2)) } else { Some(usual) };
     Ok(usize::try_from(number.ok_or(NOT_AN_INTEGER)?).unwrap_or(0))
 }
 
 impl Session {
-    /// Carries out a command that needs the users, and appends its reply.
+    /// Executes an `AUTH`, `HELLO` or `ACL` command, and appends its reply.
     pub(super) async fn serve_acl(
         &mut self,
         command: AclCommand,
@@ -45,7 +45,7 @@ impl Session {
         out: &mut Vec<u8>,
     ) {
         let mut reply = Reply::new(out, self.state.client.resp3);
-        if command.admits(argv, &mut reply)
+        if command.check_arity(argv, &mut reply)
             && let Err(error) = self.try_acl(command, argv, &mut reply).await
         {
             reply.error_bytes(&error);
@@ -71,7 +71,7 @@ impl Session {
                 self.log_in(name, argv.get(argv.len() - 1)).await?;
                 reply.ok();
             }
-            AclCommand::Hello => self.greet(HelloOptions::read(argv)?, reply).await?,
+            AclCommand::Hello => self.serve_hello(HelloOptions::read(argv)?, reply).await?,
             AclCommand::Query(query) => replies::answer(query, &users, argv, reply)?,
             AclCommand::GeneratePassword => {
                 reply.bulk(generate_password(number(argv, 256)?)?.as_bytes())
@@ -108,13 +108,14 @@ impl Session {
             _ = self.wait(|_| std::task::Poll::Pending) => return Err("ERR the connection is being closed".into()),
         };
         self.local.log_in(&self.entry, Some(user), Some(password));
-        self.state.follow_login();
-        // What it has begun as another user would be out of reach of that user's rules.
+        self.state.reload_user();
+        // Subscriptions and monitoring started under the previous user must be checked against the
+        // new user's rules.
         self.entry.review();
         Ok(())
     }
 
-    async fn greet(
+    async fn serve_hello(
         &mut self,
         options: HelloOptions<'_>,
         reply: &mut Reply<'_>,
@@ -123,20 +124,21 @@ impl Session {
             self.log_in(name, password).await?;
         }
         self.entry.login.user().ok_or(HELLO_FIRST)?;
-        // What was told before leaves before, in the protocol that the client has read so far.
-        self.outlet.send_messages();
+        // Flush pending push messages first, because they are encoded in the current protocol
+        // version.
+        self.output.send_messages();
         hello(&mut self.state.client, options, reply);
-        self.outlet.speak(self.state.client.resp3);
-        self.state.redraw = true;
+        self.output.set_resp3(self.state.client.resp3);
+        self.state.info_changed = true;
         Ok(())
     }
 
-    async fn denials(&self, forgets: bool) -> DenialLog {
+    async fn denials(&self, reset: bool) -> DenialLog {
         let mut logs = Vec::new();
-        for bucket in &self.local.book.buckets {
-            logs.extend(bucket.send(ShowDenials { forgets }).await);
+        for bucket in &self.local.router.buckets {
+            logs.extend(bucket.send(ShowDenials { reset }).await);
         }
-        DenialLog::merge(logs, self.local.facts().settings.size("acllog-max-len"))
+        DenialLog::merge(logs, self.local.stats().settings.size("acllog-max-len"))
     }
 
     async fn change<M>(
@@ -147,7 +149,7 @@ impl Session {
         M: Message<Result = ()> + Send + 'static,
         UserStore: Handler<M>,
     {
-        // Also where the node takes the cluster for open: it may not be any more.
+        // Wait even if the cluster appears to need no login, because that may have changed.
         if !self.local.await_confirmed_users().await {
             return Err(UNCONFIRMED.into());
         }
@@ -158,22 +160,26 @@ impl Session {
             );
         }
         let (client, outcome) = oneshot::channel();
-        self.local.book.users.do_send(order(client));
+        self.local.router.users.do_send(order(client));
         outcome.await.map_err(|_| "UNKNOWN the node is stopping with the change under way")?
     }
 
-    /// Does the part of a question to the node that concerns users.
+    /// Handles the part of a node-wide query that involves users: `CLIENT KILL USER` and
+    /// `CONFIG SET requirepass`.
     ///
     /// # Errors
-    /// What the client is told in the place of an answer.
-    pub(super) async fn ask_users(&self, question: &mut Question) -> Result<(), String> {
+    /// The error text for the client.
+    pub(super) async fn apply_user_query(
+        &self,
+        question: &mut WorkerRequest,
+    ) -> Result<(), String> {
         match question {
-            Question::Kill(Selection { user: Some(name), .. })
+            WorkerRequest::Kill(ClientFilter { user: Some(name), .. })
                 if self.local.users().get(name).is_none() =>
             {
                 Err(format!("ERR No such user '{}'", String::from_utf8_lossy(name)))
             }
-            Question::Configure(settings) => {
+            WorkerRequest::Configure(settings) => {
                 let Some(place) = settings.iter().position(|(name, _)| *name == REQUIREPASS) else {
                     return Ok(());
                 };

@@ -1,13 +1,14 @@
-//! A client that waits for data: its Session has leaders call it, and runs its command when they do.
+//! Blocking commands such as `BLPOP`. The Session joins a queue at the leader of each key, and runs
+//! the command when a leader wakes it.
 //!
-//! What is asked and when is decided in [`BlockedCall`]; here is the time, the socket and the way to
-//! the leaders. Commands behind it wait; what comes of them is read, so that a client is seen to
-//! leave.
+//! [`BlockedCall`] makes the decisions; this module provides timers, the socket and messaging.
+//! Later commands of the client wait. The Session keeps reading the socket, so that it detects a
+//! disconnect.
 
-use super::ask::{send, settled};
-use super::transaction::conclude;
+use super::fan_out::{await_replies, send};
+use super::transaction::write_result;
 use super::{READ_BYTES, Session, node_query, place};
-use crate::actors::local::{Local, News, Office};
+use crate::actors::worker::{LeaderTenure, WakeReason, WorkerState};
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_base::ids::PartitionId;
 use quorate_batch::Replies;
@@ -22,13 +23,14 @@ use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tokio_util::io::poll_read_buf;
 
-/// How long a client that no leader takes waits before they are asked again.
-const PAUSE: Duration = Duration::from_millis(50);
+/// The delay before a client retries after a failure.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The pause between two reads of a move's unavailable destination.
 const PROBE_PAUSE: Duration = Duration::from_millis(250);
 
-/// So many turns in which a client finds nothing are followed by a pause: others are faster.
+/// The number of unsuccessful attempts after which a client pauses, because other clients keep
+/// taking the data first.
 const MISSES_MAX: u32 = 8;
 
 /// How long after its timeout a client still waits for its turn on a non-empty key. This is longer than
@@ -41,50 +43,49 @@ const UNBLOCKED: &[u8] = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";
 const STALL: Duration = Duration::from_millis(250);
 
 /// A leader's answer to a request to join its queues.
-type Asked = Pin<Box<dyn Future<Output = io::Result<(PartitionId, Replies)>>>>;
+type PendingJoin = Pin<Box<dyn Future<Output = io::Result<(PartitionId, Replies)>>>>;
 
-/// What ends the wait for the next thing to do.
+/// An event that a blocked Session reacts to.
 enum Event {
-    /// The client has left, or the Session is to end.
+    /// The client has disconnected, or the Session must close.
     Gone,
-    News(Vec<News>),
-    Heard((PartitionId, Replies)),
-    /// A leader is slow to answer.
+    Woken(Vec<WakeReason>),
+    Joined((PartitionId, Replies)),
+    /// A leader is slow to respond.
     Stalled,
-    /// A pause is over.
-    GoOn,
-    /// The client's time has come.
-    Late,
+    /// A retry delay or a `CLIENT PAUSE` has ended.
+    Resume,
+    /// The command's timeout has expired.
+    TimedOut,
 }
 
-/// What a client waits with.
+/// The timers and pending requests of a blocked client.
 #[derive(Default)]
 struct Wait {
     late: Option<Pin<Box<Sleep>>>,
-    asked: FuturesUnordered<Asked>,
+    joins: FuturesUnordered<PendingJoin>,
     /// Runs while a call with several keys waits for a leader's answer.
     stall: Option<Pin<Box<Sleep>>>,
-    /// No leader is asked before then.
+    /// The retry delay. No request is sent to a leader until it has elapsed.
     pause: Option<Pin<Box<Sleep>>>,
-    /// A `CLIENT PAUSE` holds its command back.
-    is_held: bool,
-    /// Leaders may have changed.
-    has_moved: bool,
-    /// Turns in which it found nothing.
+    /// Whether a `CLIENT PAUSE` is delaying the command.
+    is_paused: bool,
+    /// Whether leaders may have changed.
+    leaders_changed: bool,
+    /// The number of attempts that found no data.
     misses: u32,
-    /// Who led the partitions of its keys when they were asked.
-    offices: Vec<(PartitionId, Office)>,
+    /// The leader of each partition at the time when the client joined its queues.
+    leaders: Vec<(PartitionId, LeaderTenure)>,
 }
 
 impl Session {
-    /// Serves a command that waits until there is something for it, for `ms` milliseconds or for
-    /// ever.
+    /// Serves a blocking command with a timeout of `ms` milliseconds, or no timeout if 0.
     pub(super) async fn block(&mut self, mut call: BlockedCall, ms: u64) -> io::Result<()> {
         let until = Instant::now().checked_add(Duration::from_millis(ms)).filter(|_| ms > 0);
         let late = until.map(|until| Box::pin(sleep_until(until)));
-        call.name(self.local.name_waiter(&self.entry.alarm, self.state.client.id));
+        call.set_waiter(self.local.new_waiter(&self.entry.waker, self.state.client.id));
         let reply = self.wait_for_turn(&mut call, Wait { late, ..Wait::default() }).await;
-        self.entry.alarm.unset();
+        self.entry.waker.unset();
         self.entry.login.ongoing.take();
         self.mark_blocked(false);
         self.leave_queues(&mut call);
@@ -92,27 +93,28 @@ impl Session {
         self.write_out().await
     }
 
-    /// Tells leaders that the client waits no more. If that is lost, they find out by themselves.
+    /// Removes the client from the leaders' queues. If a request is lost, the leader drops the
+    /// client after a timeout.
     fn leave_queues(&self, call: &mut BlockedCall) {
         for (partition, batch) in call.leave() {
             send(&self.local, partition, batch);
         }
     }
 
-    /// Shows others whether the client waits. It does once it has its places: who sees that one waits,
-    /// and comes after that, is behind it in every queue.
+    /// Sets whether the client is reported as blocked. That happens only after it has joined all
+    /// queues, so any client that sees it blocked and then blocks is behind it in every queue.
     fn mark_blocked(&mut self, blocked: bool) {
         if self.state.client.blocked != blocked {
             self.local.count_waiting(blocked);
             self.state.client.blocked = blocked;
-            self.show();
+            self.update_info();
         }
     }
 
-    /// Waits until there is a reply for the client.
+    /// Waits until the command has a reply.
     ///
     /// # Errors
-    /// When it is not to have one: it has left, or the node is stopping.
+    /// When the client has disconnected or the node is stopping.
     async fn wait_for_turn(
         &mut self,
         call: &mut BlockedCall,
@@ -122,15 +124,15 @@ impl Session {
             if call.has_slept() {
                 self.mark_blocked(true);
             }
-            if wait.has_moved {
-                wait.has_moved = !wait.asked.is_empty();
-                call.lose(|partition| !wait.knows(partition, &self.local));
+            if wait.leaders_changed {
+                wait.leaders_changed = !wait.joins.is_empty();
+                call.on_queues_lost(|partition| !wait.is_same_leader(partition, &self.local));
             }
             if call.is_timed_out() {
-                return Ok(self.nothing());
+                return Ok(self.timeout_reply());
             }
             let is_probe_early = call.awaits_destination() && wait.pause.is_some();
-            if call.is_due() && !wait.is_held && !is_probe_early {
+            if call.is_due() && !wait.is_paused && !is_probe_early {
                 match self.take_turn(call, &mut wait).await? {
                     Some(reply) => return Ok(reply),
                     None => continue,
@@ -139,36 +141,38 @@ impl Session {
             for (partition, batch) in call.release() {
                 send(&self.local, partition, batch);
             }
-            if wait.pause.is_none() && !wait.is_held {
-                wait.ask(call, &self.local);
+            if wait.pause.is_none() && !wait.is_paused {
+                wait.join_queues(call, &self.local);
             }
             match poll_fn(|context| self.poll_event(&mut wait, context)).await? {
                 Event::Gone => return Err(io::Error::other("the client has left")),
-                Event::Late if call.is_expired() => {
+                Event::TimedOut if call.is_expired() => {
                     call.skip_queues();
                     wait.late = None;
                 }
-                Event::Late => {
+                Event::TimedOut => {
                     call.expire();
                     wait.late = Some(Box::pin(sleep(OVERTIME)));
                 }
-                Event::GoOn => {}
+                Event::Resume => {}
                 Event::Stalled => call.stall(),
-                Event::Heard((partition, replies)) => {
-                    let Err(error) = call.hear(partition, &replies) else { continue };
+                Event::Joined((partition, replies)) => {
+                    let Err(error) = call.on_join_replies(partition, &replies) else { continue };
                     if !call.has_waited() {
                         return Ok(error);
                     }
                     call.stall();
-                    wait.pause = Some(Box::pin(sleep(PAUSE)));
+                    wait.pause = Some(Box::pin(sleep(RETRY_DELAY)));
                 }
-                Event::News(news) => {
+                Event::Woken(news) => {
                     for one in news {
                         match one {
-                            News::Turn(waiter) => call.wake(&waiter),
-                            News::Moved => wait.has_moved = true,
-                            News::Unblocked { by_error: false } => return Ok(self.nothing()),
-                            News::Unblocked { by_error: true } => return Ok(UNBLOCKED.into()),
+                            WakeReason::Turn(waiter) => call.wake(&waiter),
+                            WakeReason::LeaderChanged => wait.leaders_changed = true,
+                            WakeReason::Unblocked { by_error: false } => {
+                                return Ok(self.timeout_reply());
+                            }
+                            WakeReason::Unblocked { by_error: true } => return Ok(UNBLOCKED.into()),
                         }
                     }
                 }
@@ -176,22 +180,23 @@ impl Session {
         }
     }
 
-    /// The reply to a client whose time has come.
-    fn nothing(&self) -> Vec<u8> {
+    /// Returns the reply for a timeout.
+    fn timeout_reply(&self) -> Vec<u8> {
         let mut reply = Vec::new();
         Reply::new(&mut reply, self.state.client.resp3).nil_array();
         reply
     }
 
-    /// Runs the command, unless a pause holds it back. Returns the client's reply if the call is over.
+    /// Runs the command, unless it is paused. Returns the reply if the command has finished.
     async fn take_turn(
         &mut self,
         call: &mut BlockedCall,
         wait: &mut Wait,
     ) -> io::Result<Option<Vec<u8>>> {
-        if !call.only_confirms() && self.local.holds(call.spec(), None) {
-            // The others go first meanwhile. It keeps its place.
-            wait.is_held = true;
+        if !call.only_confirms() && self.local.is_paused(call.spec(), None) {
+            // Let other clients go first during the pause. This client keeps its position for when
+            // it rejoins.
+            wait.is_paused = true;
             self.leave_queues(call);
             return Ok(None);
         }
@@ -208,30 +213,31 @@ impl Session {
         let begun = Instant::now();
         let (reply, left) = self.run_once(call).await?;
         self.note_last(begun);
-        let is_over = call.popped(&reply, left);
+        let is_over = call.on_attempt_reply(&reply, left);
         if let Some(partition) = destination {
             self.local.record_move(partition, !is_over && call.awaits_destination());
         }
         if is_over {
-            return Ok(Some(if is_nil(&reply) { self.nothing() } else { reply }));
+            return Ok(Some(if is_nil(&reply) { self.timeout_reply() } else { reply }));
         }
         if is_failure(&reply) {
             call.stall();
         }
         wait.misses += 1;
         if wait.misses >= MISSES_MAX || is_failure(&reply) {
-            let pause = if call.awaits_destination() { PROBE_PAUSE } else { PAUSE };
+            let pause = if call.awaits_destination() { PROBE_PAUSE } else { RETRY_DELAY };
             (wait.misses, wait.pause) = (0, Some(Box::pin(sleep(pause))));
         }
         Ok(None)
     }
 
-    /// Runs the command. Returns its reply, and the partition whose queues the client has left with it.
+    /// Runs the command once. Returns the reply, and the partition whose queues the client left in
+    /// the same batch, if any.
     async fn run_once(
         &mut self,
         call: &mut BlockedCall,
     ) -> io::Result<(Vec<u8>, Option<PartitionId>)> {
-        // The node may have stood still while its user was removed.
+        // The client's user may have been deleted while this node was stalled.
         if !self.local.are_users_confirmed() {
             self.local.await_users().await;
             if self.entry.signal.is_killed() {
@@ -244,20 +250,20 @@ impl Session {
         match call.pop(&place(&self.state.client, &local)) {
             Pop::One(partition, batch, at) => {
                 let count = batch.len();
-                let replies = settled(local.clone(), send(&local, partition, batch)).await?;
+                let replies = await_replies(local.clone(), send(&local, partition, batch)).await?;
                 let has_left;
-                (reply, has_left) = call.read(&replies, at, count);
+                (reply, has_left) = call.parse_replies(&replies, at, count);
                 left = has_left.then_some(partition);
             }
-            Pop::Spread(work, layout) => {
+            Pop::Transaction(work, layout) => {
                 // The socket is not read meanwhile. A long wait could pop for a client that has left.
                 let ended = self.coordinate_as(work, !call.is_expired()).await?;
                 let resp3 = self.state.client.resp3;
-                conclude(ended, &mut Reply::new(&mut reply, resp3), |replies, reply| {
+                write_result(ended, &mut Reply::new(&mut reply, resp3), |replies, reply| {
                     layout.merge(&replies, reply);
                 });
             }
-            Pop::Refused(error) => Reply::new(&mut reply, false).error(&error),
+            Pop::Rejected(error) => Reply::new(&mut reply, false).error(&error),
         }
         Ok((reply, left))
     }
@@ -270,12 +276,12 @@ impl Session {
         if self.entry.signal.poll(context) || self.poll_input(context)? {
             return Poll::Ready(Ok(Event::Gone));
         }
-        if let Poll::Ready(news) = self.entry.alarm.poll(context) {
-            return Poll::Ready(Ok(Event::News(news)));
+        if let Poll::Ready(news) = self.entry.waker.poll(context) {
+            return Poll::Ready(Ok(Event::Woken(news)));
         }
-        if let Poll::Ready(Some(answer)) = wait.asked.poll_next_unpin(context) {
-            wait.stall.take_if(|_| wait.asked.is_empty());
-            return Poll::Ready(answer.map(Event::Heard));
+        if let Poll::Ready(Some(answer)) = wait.joins.poll_next_unpin(context) {
+            wait.stall.take_if(|_| wait.joins.is_empty());
+            return Poll::Ready(answer.map(Event::Joined));
         }
         if wait.stall.take_if(|stall| stall.as_mut().poll(context).is_ready()).is_some() {
             return Poll::Ready(Ok(Event::Stalled));
@@ -284,20 +290,21 @@ impl Session {
             && pause.as_mut().poll(context).is_ready()
         {
             wait.pause = None;
-            return Poll::Ready(Ok(Event::GoOn));
+            return Poll::Ready(Ok(Event::Resume));
         }
-        if wait.is_held && !self.local.poll_pause(context) {
-            wait.is_held = false;
-            return Poll::Ready(Ok(Event::GoOn));
+        if wait.is_paused && !self.local.poll_pause(context) {
+            wait.is_paused = false;
+            return Poll::Ready(Ok(Event::Resume));
         }
         match &mut wait.late {
-            Some(late) => late.as_mut().poll(context).map(|()| Ok(Event::Late)),
+            Some(late) => late.as_mut().poll(context).map(|()| Ok(Event::TimedOut)),
             None => Poll::Pending,
         }
     }
 
-    /// Reads what the client sends while it waits. Whether it has closed, or has sent too much: the end of
-    /// its stream would not be seen any more, and it might be given what it cannot take.
+    /// Buffers the input that arrives while the client is blocked. Returns true if the client has
+    /// disconnected or has filled the query buffer. In the latter case a disconnect could no longer
+    /// be detected, and a popped element might be lost.
     fn poll_input(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
         let most = node_query::limits(&self.local).request_bytes;
         while self.input.len() < most {
@@ -319,24 +326,25 @@ impl Session {
 }
 
 impl Wait {
-    /// Asks leaders that do not know of the client for a place.
-    fn ask(&mut self, call: &mut BlockedCall, local: &Rc<Local>) {
-        for (partition, batch) in call.ask() {
-            self.offices.retain(|(known, _)| *known != partition);
-            self.offices.push((partition, local.office(partition)));
+    /// Joins the queues of the leaders that do not have the client yet.
+    fn join_queues(&mut self, call: &mut BlockedCall, local: &Rc<WorkerState>) {
+        for (partition, batch) in call.join_requests() {
+            self.leaders.retain(|(known, _)| *known != partition);
+            self.leaders.push((partition, local.leader_tenure(partition)));
             let (outcome, local) = (send(local, partition, batch), local.clone());
-            self.asked
-                .push(Box::pin(async move { Ok((partition, settled(local, outcome).await?)) }));
+            self.joins.push(Box::pin(async move {
+                Ok((partition, await_replies(local, outcome).await?))
+            }));
             if call.has_several_keys() {
                 self.stall.get_or_insert_with(|| Box::pin(sleep(STALL)));
             }
         }
     }
 
-    /// Whether the leader that was asked for a place still knows of the client.
-    fn knows(&self, partition: PartitionId, local: &Local) -> bool {
-        self.offices
+    /// Returns whether the partition's leader is still the one whose queues the client joined.
+    fn is_same_leader(&self, partition: PartitionId, local: &WorkerState) -> bool {
+        self.leaders
             .iter()
-            .any(|(id, office)| *id == partition && *office == local.office(partition))
+            .any(|(id, tenure)| *id == partition && *tenure == local.leader_tenure(partition))
     }
 }

@@ -1,18 +1,19 @@
-//! `SCRIPT` and `FUNCTION`, and how a call finds its script: questions to the partition that has the catalog.
+//! The `SCRIPT` and `FUNCTION` commands, and script lookup. All of them query the catalog
+//! partition.
 
-use super::ask::{send, settled};
-use crate::actors::bucket::{Answer, Execute};
-use crate::actors::local::Local;
+use super::fan_out::{await_replies, send};
+use crate::actors::bucket::{Execute, ReplyTo};
+use crate::actors::worker::WorkerState;
 use futures::future::join_all;
 use quorate_base::ids::Now;
-use quorate_batch::{Batch, OpHead, Part, Replies};
+use quorate_batch::{Batch, OpHead, OpResult, Replies};
 use quorate_commands::argv::Argv;
-use quorate_commands::catalog::{CatalogAnswer, CatalogQuery};
+use quorate_commands::catalog::{CatalogQuery, CatalogReply};
 use quorate_commands::dump::read_libraries;
 use quorate_commands::reply::Reply;
 use quorate_commands::scripts::{Callee, KILL, ScriptCommand};
 use quorate_lua::Sha;
-use quorate_scripting::cache::{LEASE_MS, LEASES_END_MS, Program};
+use quorate_scripting::cache::{LEASE_EXPIRY_WAIT_MS, LEASE_MS, Program};
 use quorate_scripting::libraries::{LIBRARIES_BYTES_MAX, Libraries, Library, LibraryChange};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,36 +21,41 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How often the catalog is asked while its leader changes.
+/// The maximum number of attempts of a catalog request during a leader change.
 const TRIES_MAX: usize = 4;
 
-/// How often a change of libraries is tried that others have come before.
+/// The maximum number of compare-and-swap attempts for a change to the libraries.
 const SWAPS_MAX: usize = 64;
 
-/// For how long a call waits for the catalog where it can do without; and a kill for the other nodes.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// The timeout for catalog requests that a call can do without, and for kill requests to other
+/// nodes.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// For how long a new script or library may take to load. One that was accepted is never refused for its time.
+/// The time limit for loading a new script or library. One that is already in the catalog has no
+/// limit.
 const LOAD_MAX: Duration = Duration::from_millis(250);
 
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
-/// The text of an error for a client.
+/// The error text for a client.
 type Refused = Vec<u8>;
 
-async fn ask(local: &Rc<Local>, query: CatalogQuery<'_>) -> Result<CatalogAnswer, Refused> {
+async fn query_catalog(
+    local: &Rc<WorkerState>,
+    query: CatalogQuery<'_>,
+) -> Result<CatalogReply, Refused> {
     let (partition, mut error) =
         (local.setup.catalog, b"CLUSTERDOWN the node is stopping".to_vec());
     for _ in 0..TRIES_MAX {
-        let ticket = local.scripts.cache.borrow_mut().ask((local.setup.clock)());
+        let ticket = local.scripts.cache.borrow_mut().begin_request((local.setup.clock)());
         let asked = send(local, partition, query.batch(partition));
-        let Ok(replies) = settled(local.clone(), asked).await else { break };
-        let Part::Answered(reply) = replies.part(0) else { continue };
-        if let Some(answer) = CatalogAnswer::read(reply) {
-            local.scripts.cache.borrow_mut().hear(ticket, &answer);
+        let Ok(replies) = await_replies(local.clone(), asked).await else { break };
+        let OpResult::Answered(reply) = replies.result(0) else { continue };
+        if let Some(answer) = CatalogReply::read(reply) {
+            local.scripts.cache.borrow_mut().on_response(ticket, &answer);
             return Ok(answer);
         }
-        // What may have been applied stays so, whatever a later try is told.
+        // Once an attempt may have been applied, report that regardless of later errors.
         if !error.starts_with(b"UNKNOWN") {
             error = reply.strip_prefix(b"-").unwrap_or(reply).trim_ascii_end().to_vec();
         }
@@ -60,36 +66,40 @@ async fn ask(local: &Rc<Local>, query: CatalogQuery<'_>) -> Result<CatalogAnswer
     Err(error)
 }
 
-/// Has the lease of the cache renewed in time. Tells whether a call has to wait for that: [`renew`].
-pub(super) fn has_lapsed(local: &Rc<Local>, now: Now) -> bool {
+/// Renews the cache's lease in the background once half of it has elapsed. Returns whether it has
+/// expired, in which case the call must wait for [`renew`].
+pub(super) fn has_lapsed(local: &Rc<WorkerState>, now: Now) -> bool {
     let age = local.scripts.cache.borrow().age(now);
     if age >= LEASE_MS / 2 && local.scripts.renewal.get().is_none() {
         local.scripts.renewal.set(Some(now.mono));
         let local = local.clone();
         actix_rt::spawn(async move {
-            while ask(&local, CatalogQuery::Exists(b"")).await.is_err() {
+            while query_catalog(&local, CatalogQuery::Exists(b"")).await.is_err() {
                 sleep(Duration::from_millis(LEASE_MS)).await;
             }
             local.scripts.renewal.set(None);
         });
     }
-    age >= LEASE_MS && !is_silent(local, now)
+    age >= LEASE_MS && !is_unresponsive(local, now)
 }
 
-/// Whether the catalog does not answer. Scripts that are known go on then: a digest never means another text.
-fn is_silent(local: &Local, now: Now) -> bool {
+/// Returns whether the catalog is not responding. Cached scripts may still run then, because a
+/// digest always identifies the same source.
+fn is_unresponsive(local: &WorkerState, now: Now) -> bool {
     let since = local.scripts.renewal.get();
-    since.is_some_and(|since| u128::from(now.mono.saturating_sub(since)) >= PATIENCE.as_millis())
+    since.is_some_and(|since| {
+        u128::from(now.mono.saturating_sub(since)) >= REQUEST_TIMEOUT.as_millis()
+    })
 }
 
-/// Asks whether what the cache has is still there.
-pub(super) async fn renew(local: &Rc<Local>) {
-    let _ = timeout(PATIENCE, ask(local, CatalogQuery::Exists(b""))).await;
+/// Renews the cache's lease, which checks that the cached entries are still valid.
+pub(super) async fn renew(local: &Rc<WorkerState>) {
+    let _ = timeout(REQUEST_TIMEOUT, query_catalog(local, CatalogQuery::Exists(b""))).await;
 }
 
-/// What a call names, where the cache does not have it.
+/// Resolves the script or function of a call after a cache miss.
 pub(super) async fn find(
-    local: &Rc<Local>,
+    local: &Rc<WorkerState>,
     callee: Callee,
     argv: Argv<'_>,
 ) -> Result<Program, Refused> {
@@ -98,27 +108,30 @@ pub(super) async fn find(
         let (libraries, _) = libraries(local).await?;
         return Ok(libraries.function(name).ok_or("ERR Function not found")?.clone());
     }
-    // In the order in which Redis looks.
+    // Check in the same order as Redis.
     if callee == Callee::Digest && name.len() != 2 * size_of::<Sha>() {
         return Err(NO_SCRIPT.into());
     }
     callee.keys(argv.get(2), argv.len() - 3)?;
     let (program, answer) = if callee == Callee::Digest {
-        let answer = ask(local, CatalogQuery::Source(Sha::parse(name).ok_or(NO_SCRIPT)?)).await?;
+        let answer =
+            query_catalog(local, CatalogQuery::Source(Sha::parse(name).ok_or(NO_SCRIPT)?)).await?;
         (compile(local, answer.content.as_deref().ok_or(NO_SCRIPT)?, Duration::MAX)?, Some(answer))
-    } else if is_silent(local, (local.setup.clock)()) {
+    } else if is_unresponsive(local, (local.setup.clock)()) {
         (compile(local, name, LOAD_MAX)?, None)
     } else {
         let program = compile(local, name, LOAD_MAX)?;
-        let told = timeout(PATIENCE, ask(local, CatalogQuery::Remember(program.sha, name))).await;
-        (program, told.ok().and_then(Result::ok))
+        let response =
+            timeout(REQUEST_TIMEOUT, query_catalog(local, CatalogQuery::Cache(program.sha, name)))
+                .await;
+        (program, response.ok().and_then(Result::ok))
     };
-    local.scripts.cache.borrow_mut().keep_script(program.clone(), answer.as_ref());
+    local.scripts.cache.borrow_mut().insert_script(program.clone(), answer.as_ref());
     Ok(program)
 }
 
 /// Returns whether a call names a script or function with the flag `no-writes`.
-pub(super) async fn is_read_only(local: &Rc<Local>, callee: Callee, argv: Argv<'_>) -> bool {
+pub(super) async fn is_read_only(local: &Rc<WorkerState>, callee: Callee, argv: Argv<'_>) -> bool {
     let (name, now) = (argv.get(1), (local.setup.clock)());
     let known = local.scripts.cache.borrow().program(callee, name, now).map(|known| known.flags);
     let flags = match known {
@@ -128,17 +141,17 @@ pub(super) async fn is_read_only(local: &Rc<Local>, callee: Callee, argv: Argv<'
     flags.is_some_and(|flags| flags.has(quorate_lua::ScriptFlags::NO_WRITES))
 }
 
-fn compile(local: &Local, text: &[u8], max: Duration) -> Result<Program, Refused> {
+fn compile(local: &WorkerState, text: &[u8], max: Duration) -> Result<Program, Refused> {
     let (sha, begun) = (Sha::of(text), Instant::now());
     let flags =
         local.scripts.evaluator.borrow_mut().compile(sha, text, &|| begun.elapsed() > max)?;
     Ok(Program { sha, text: text.into(), function: None, flags })
 }
 
-/// The libraries as they are now, and their version.
-async fn libraries(local: &Rc<Local>) -> Result<(Arc<Libraries>, Sha), Refused> {
+/// Returns the current libraries and their version.
+async fn libraries(local: &Rc<WorkerState>) -> Result<(Arc<Libraries>, Sha), Refused> {
     let (known, version) = local.scripts.cache.borrow().libraries();
-    let answer = ask(local, CatalogQuery::Libraries(version)).await?;
+    let answer = query_catalog(local, CatalogQuery::Libraries(version)).await?;
     let texts = match answer.content.as_deref() {
         None => return Ok((known, version)),
         Some([]) => Vec::new(),
@@ -146,12 +159,12 @@ async fn libraries(local: &Rc<Local>) -> Result<(Arc<Libraries>, Sha), Refused> 
     };
     let libraries =
         Arc::new(Libraries::of(compile_all(local, &texts, Duration::MAX).await?.iter())?);
-    local.scripts.cache.borrow_mut().keep_libraries(libraries.clone(), answer.version);
+    local.scripts.cache.borrow_mut().set_libraries(libraries.clone(), answer.version);
     Ok((libraries, answer.version))
 }
 
 async fn compile_all(
-    local: &Local,
+    local: &WorkerState,
     texts: &[Vec<u8>],
     each_max: Duration,
 ) -> Result<Vec<Library>, Refused> {
@@ -166,22 +179,22 @@ async fn compile_all(
     Ok(compiled)
 }
 
-/// Carries out a subcommand of `SCRIPT` or `FUNCTION`.
+/// Executes a subcommand of `SCRIPT` or `FUNCTION`.
 pub(super) async fn serve(
-    local: &Rc<Local>,
+    local: &Rc<WorkerState>,
     command: ScriptCommand,
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) {
-    if command.admits(argv, reply)
-        && let Err(error) = carry_out(local, command, argv, reply).await
+    if command.check_options(argv, reply)
+        && let Err(error) = execute(local, command, argv, reply).await
     {
         reply.error_bytes(&error);
     }
 }
 
-async fn carry_out(
-    local: &Rc<Local>,
+async fn execute(
+    local: &Rc<WorkerState>,
     command: ScriptCommand,
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
@@ -190,24 +203,25 @@ async fn carry_out(
         ScriptCommand::Call(_) => return Err("ERR a script cannot be called here".into()),
         ScriptCommand::Load => {
             let program = compile(local, argv.get(2), LOAD_MAX)?;
-            let answer = ask(local, CatalogQuery::Load(program.sha, argv.get(2))).await?;
+            let answer = query_catalog(local, CatalogQuery::Load(program.sha, argv.get(2))).await?;
             answer
                 .content
                 .as_ref()
                 .ok_or("ERR too many scripts are loaded: SCRIPT FLUSH makes room")?;
             reply.bulk(&program.sha.hex());
-            local.scripts.cache.borrow_mut().keep_script(program, Some(&answer));
+            local.scripts.cache.borrow_mut().insert_script(program, Some(&answer));
         }
         ScriptCommand::Exists => {
             let digests = argv.from(2).flat_map(|hex| Sha::parse(hex).map_or([0; 20], |sha| sha.0));
-            let answer = ask(local, CatalogQuery::Exists(&digests.collect::<Vec<u8>>())).await?;
+            let answer =
+                query_catalog(local, CatalogQuery::Exists(&digests.collect::<Vec<u8>>())).await?;
             let known = answer.content.unwrap_or_default();
             reply.array(known.len());
             known.into_iter().for_each(|is_there| reply.int(is_there.into()));
         }
         ScriptCommand::Flush => {
-            ask(local, CatalogQuery::Flush).await?;
-            sleep(Duration::from_millis(LEASES_END_MS)).await;
+            query_catalog(local, CatalogQuery::Flush).await?;
+            sleep(Duration::from_millis(LEASE_EXPIRY_WAIT_MS)).await;
             reply.ok();
         }
         ScriptCommand::Kill { function } if kill(local, function).await => reply.ok(),
@@ -231,19 +245,30 @@ async fn carry_out(
     Ok(())
 }
 
-/// Changes the libraries, unless another client has done so since they were read: then it reads them again.
-async fn swap(local: &Rc<Local>, change: &LibraryChange, added: &[Library]) -> Result<(), Refused> {
+/// Changes the libraries with a compare-and-swap, and retries if another client has changed them
+/// first.
+async fn swap(
+    local: &Rc<WorkerState>,
+    change: &LibraryChange,
+    added: &[Library],
+) -> Result<(), Refused> {
     for _ in 0..SWAPS_MAX {
         let (before, version) = match change.flushes {
-            // They may be what has to go because it loads no more.
-            true => (Arc::default(), ask(local, CatalogQuery::Exists(b"")).await?.version),
+            // Do not load the libraries: the flush may be meant to remove one that no longer
+            // compiles.
+            true => {
+                (Arc::default(), query_catalog(local, CatalogQuery::Exists(b"")).await?.version)
+            }
             false => libraries(local).await?,
         };
         let after = change.apply(&before, added)?;
         let payload = after.dump();
-        if ask(local, CatalogQuery::Swap(version, &payload)).await?.version == Sha::of(&payload) {
-            // What another client has just taken away may be in a cache too.
-            sleep(Duration::from_millis(LEASES_END_MS)).await;
+        if query_catalog(local, CatalogQuery::Swap(version, &payload)).await?.version
+            == Sha::of(&payload)
+        {
+            // Wait until all caches have expired. They may also hold a library that another client
+            // has just removed.
+            sleep(Duration::from_millis(LEASE_EXPIRY_WAIT_MS)).await;
             return Ok(());
         }
     }
@@ -254,29 +279,31 @@ async fn swap(local: &Rc<Local>, change: &LibraryChange, added: &[Library]) -> R
 ///
 /// If some have exceeded `lua-time-limit`, only those are stopped: killing a runaway script must not fail
 /// the long scripts of other clients.
-async fn kill(local: &Local, function: bool) -> bool {
+async fn kill(local: &WorkerState, function: bool) -> bool {
     kill_everywhere(local, function, true).await || kill_everywhere(local, function, false).await
 }
 
-async fn kill_everywhere(local: &Local, function: bool, only_busy: bool) -> bool {
+async fn kill_everywhere(local: &WorkerState, function: bool, only_busy: bool) -> bool {
     let flags = [u8::from(function), u8::from(only_busy)];
-    let asked = local.book.peers.values().map(|peer| {
+    let asked = local.router.peers.values().map(|peer| {
         let mut batch = Batch::new();
         batch.push(OpHead::without_keys(KILL, local.setup.catalog), flags.chunks(1));
         let (answer, outcome) = oneshot::channel();
         peer.do_send(Execute {
             batch,
             replies: Replies::default(),
-            answer: Answer::Session(answer),
+            answer: ReplyTo::Session(answer),
         });
-        timeout(PATIENCE, outcome)
+        timeout(REQUEST_TIMEOUT, outcome)
     });
     let here = local.kill_scripts(function, only_busy);
-    let told = join_all(asked).await;
-    here || told.iter().any(|told| matches!(told, Ok(Ok(Ok((_, replies)))) if replies.bytes == [1]))
+    let response = join_all(asked).await;
+    here || response
+        .iter()
+        .any(|response| matches!(response, Ok(Ok(Ok((_, replies)))) if replies.bytes == [1]))
 }
 
-fn stats(local: &Local, libraries: &Libraries, reply: &mut Reply<'_>) {
+fn stats(local: &WorkerState, libraries: &Libraries, reply: &mut Reply<'_>) {
     let running = local.setup.runners.running(true).min_by_key(|running| running.since);
     reply.map(2);
     reply.bulk(b"running_script");
@@ -285,9 +312,9 @@ fn stats(local: &Local, libraries: &Libraries, reply: &mut Reply<'_>) {
         Some((running, name)) => {
             reply.map(3);
             [b"name", &name[..], b"command"].iter().for_each(|word| reply.bulk(word));
-            reply.array(2 + running.words.iter().count());
+            reply.array(2 + running.args.iter().count());
             [b"fcall", &name[..]].iter().for_each(|word| reply.bulk(word));
-            running.words.iter().for_each(|word| reply.bulk(word));
+            running.args.iter().for_each(|word| reply.bulk(word));
             reply.bulk(b"duration_ms");
             reply.count(running.since.elapsed().as_millis() as usize);
         }

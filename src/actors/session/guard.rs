@@ -1,9 +1,10 @@
-//! What stands between a client and its commands: the handshake, the login, and the check of each request.
+//! Access control for a connection: the TLS handshake, the login, and the permission check of each
+//! request.
 
 use super::transaction::forget_watched;
 use super::{Session, State, killed, node_query};
-use crate::actors::local::{Entry, Local};
-use crate::net::listen::{TcpStream, turn_away};
+use crate::actors::worker::{ClientEntry, WorkerState};
+use crate::net::listen::{TcpStream, reject};
 use quorate_acl::user::{DEFAULT, User};
 use quorate_base::ids::TableIndex;
 use quorate_batch::machine::Scope;
@@ -22,83 +23,86 @@ use std::io;
 use std::sync::Arc;
 use std::task::Poll;
 
-/// What a stranger may send, as in Redis: enough for `HELLO` with all of its options.
-const STRANGER_LIMITS: Limits =
-    Limits { word_bytes: 16 << 10, argv: 10, line_bytes: 16 << 10, request_bytes: 64 << 10 };
+/// The request limits of an unauthenticated client, as in Redis. They fit `HELLO` with all of its
+/// options.
+const UNAUTHENTICATED_LIMITS: Limits =
+    Limits { arg_bytes: 16 << 10, argv: 10, line_bytes: 16 << 10, request_bytes: 64 << 10 };
 
-/// The replies that a stranger may leave unread.
-const STRANGER_UNSENT_MAX: usize = 64 << 10;
+/// The reply bytes that an unauthenticated client may leave unread.
+const UNAUTHENTICATED_UNSENT_MAX: usize = 64 << 10;
 
-/// A stranger has so many turns, each of one read or so many requests. Others are served in between.
-const STRANGER_TURNS_MAX: u16 = 256;
-const STRANGER_PIPELINE: usize = 16;
+/// The maximum number of rounds for an unauthenticated client. A round is one read, or the number
+/// of requests in the next constant. Other clients are served between rounds.
+const UNAUTHENTICATED_TURNS_MAX: u16 = 256;
+const UNAUTHENTICATED_PIPELINE: usize = 16;
 
 pub(super) const NO_LOGIN: &str = "NOAUTH Authentication required.";
 pub(super) const UNCONFIRMED: &str =
     "CLUSTERDOWN this node reaches no majority to confirm its users: was not executed";
 
-/// What a Session knows of its client's rights.
+/// A Session's cached view of its client's permissions.
 #[derive(Default)]
 pub(super) struct Guard {
-    /// None for a stranger.
+    /// `None` if the client is unauthenticated.
     user: Option<Arc<User>>,
-    /// No request has to be checked.
-    is_free: bool,
-    /// The users are not confirmed.
-    is_cut_off: bool,
-    /// That was waited for since the client last sent something.
+    /// Whether all requests are allowed without a check.
+    is_unrestricted: bool,
+    /// Whether the users are unconfirmed.
+    users_unconfirmed: bool,
+    /// Whether a wait for confirmed users has timed out since the last read from the client.
     pub(super) has_waited: bool,
-    /// The turns that it has had as a stranger.
+    /// The number of rounds that the client has had while unauthenticated.
     turns: u16,
 }
 
-/// Why a request does not go on.
-pub(super) enum Barred {
-    /// It is answered with an error.
+/// The reason why a request may not proceed.
+pub(super) enum Denied {
+    /// The request was rejected, and the error reply has been written.
     Answered,
-    /// It has to wait until the users are confirmed.
+    /// The request must wait until the users are confirmed.
     Unconfirmed,
 }
 
 impl Guard {
-    /// Whether a request may go on without [`check`].
+    /// Returns whether a request may proceed without [`check`].
     #[inline]
     pub(super) fn surely_allows(&self, spec: &Spec, argv: Argv<'_>) -> bool {
-        self.is_free
-            || !self.is_cut_off
-                && self.user.as_ref().is_some_and(|user| user.rights().surely_allow(spec, argv))
+        self.is_unrestricted
+            || !self.users_unconfirmed
+                && self.user.as_ref().is_some_and(|user| user.rights().fast_path_allows(spec, argv))
     }
 
-    /// Whether the client's rules allow a request.
+    /// Returns whether the client's rules allow a request.
     pub(super) fn allows(&self, spec: &Spec, argv: Argv<'_>) -> bool {
-        self.is_free
+        self.is_unrestricted
             || self.user.as_ref().is_some_and(|user| user.rights().check(spec, argv).is_ok())
     }
 
-    /// The rules that go with the client's scripts.
+    /// Returns the encoded ACL rules that are sent with the client's script calls.
     pub(super) fn restrictions(&self) -> Arc<[u8]> {
         self.user.as_ref().map_or_else(|| b"-@all"[..].into(), |user| user.restrictions().clone())
     }
 
-    /// How many of the client's requests are served together.
+    /// Returns the maximum number of requests that are executed together.
     #[inline]
-    pub(super) fn pipeline(&self, local: &Local) -> usize {
-        if self.user.is_some() { local.setup.limits.pipeline } else { STRANGER_PIPELINE }
+    pub(super) fn pipeline(&self, local: &WorkerState) -> usize {
+        if self.user.is_some() { local.setup.limits.pipeline } else { UNAUTHENTICATED_PIPELINE }
     }
 
-    /// What the client may send.
-    pub(super) fn limits(&self, local: &Local) -> Limits {
-        if self.user.is_some() { node_query::limits(local) } else { STRANGER_LIMITS }
+    /// Returns the size limits for the client's requests.
+    pub(super) fn limits(&self, local: &WorkerState) -> Limits {
+        if self.user.is_some() { node_query::limits(local) } else { UNAUTHENTICATED_LIMITS }
     }
 }
 
-/// Makes a stream of a new client's socket, and logs it in if that takes no password.
+/// Runs a new client's TLS handshake, if any, and logs it in as the default user if that needs no
+/// password.
 pub(super) async fn receive(
     socket: TcpStream,
     encryption: Encryption,
     client: &Client,
-    entry: &Entry,
-    local: &Local,
+    entry: &ClientEntry,
+    local: &WorkerState,
 ) -> Option<Stream> {
     let tls =
         local.setup.credentials.borrow().clients.clone().filter(|_| encryption != Encryption::Off);
@@ -109,7 +113,7 @@ pub(super) async fn receive(
             true => Box::pin(tls.accept(socket)).await,
             false if encryption == Encryption::Optional => Ok(Stream::Plain(socket)),
             false => {
-                turn_away(socket, b"-ERR this port speaks TLS only\r\n");
+                reject(socket, b"-ERR this port speaks TLS only\r\n");
                 Err(io::Error::other("it does not speak TLS"))
             }
         }
@@ -126,89 +130,95 @@ pub(super) async fn receive(
             local.await_users().await;
             log_in_by_default(entry, local);
         }
-        // A load balancer has looked whether the port is open.
+        // Probably a load balancer's port check.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
         Err(error) => local.refuse_login(format!("refused {}: {error}", client.address)),
     }
     stream.ok()
 }
 
-fn log_in_by_default(entry: &Entry, local: &Local) {
+fn log_in_by_default(entry: &ClientEntry, local: &WorkerState) {
     local.log_in(entry, local.users().authenticate(DEFAULT, None).cloned(), None);
 }
 
 impl State {
-    /// The client is what it was when it connected.
-    pub(super) fn log_out(&mut self, local: &Local) {
+    /// Resets the login to that of a new connection.
+    pub(super) fn log_out(&mut self, local: &WorkerState) {
         log_in_by_default(&self.entry, local);
-        self.follow_login();
+        self.reload_user();
     }
 
-    pub(super) fn follow_login(&mut self) {
+    pub(super) fn reload_user(&mut self) {
         let user = self.entry.login.user();
         self.client.user = user.as_ref().map(|user| user.name().clone());
-        self.guard.is_free = !self.guard.is_cut_off
+        self.guard.is_unrestricted = !self.guard.users_unconfirmed
             && user.as_ref().is_some_and(|user| user.restrictions().is_empty());
         self.guard.user = user;
-        self.redraw = true;
+        self.info_changed = true;
     }
 }
 
 impl Session {
-    /// Whether requests can be taken without [`Session::review_login`].
+    /// Returns whether requests can be processed without [`Session::review_login`].
     #[inline]
-    pub(super) fn knows_login(&self) -> bool {
+    pub(super) fn is_login_current(&self) -> bool {
         !self.entry.login.has_changed.get() && self.local.are_users_confirmed()
     }
 
-    /// Learns who the client is by the latest users.
+    /// Reloads the client's user from the latest users, and enforces the limits on unauthenticated
+    /// clients.
     pub(super) async fn review_login(&mut self) -> io::Result<()> {
         let turns = self.entry.login.user().map_or(self.state.guard.turns + 1, |_| 0);
         self.state.guard.turns = turns;
         if turns > 1 {
             tokio::task::yield_now().await;
         }
-        self.state.guard.is_cut_off = self.local.await_users().await;
+        self.state.guard.users_unconfirmed = self.local.await_users().await;
         if self.entry.login.user().is_none() {
-            let is_greedy =
-                turns > STRANGER_TURNS_MAX || self.outlet.unsent() > STRANGER_UNSENT_MAX;
+            let is_greedy = turns > UNAUTHENTICATED_TURNS_MAX
+                || self.output.unsent() > UNAUTHENTICATED_UNSENT_MAX;
             if is_greedy || self.entry.signal.is_killed() {
                 return Err(killed());
             }
-            // The password may have been taken away.
+            // The default user's password may have been removed.
             log_in_by_default(&self.entry, &self.local);
         }
-        self.state.follow_login();
+        self.state.reload_user();
         let guard = &self.state.guard;
-        // These two are looked at before every read.
-        self.entry.login.has_changed.set(guard.is_cut_off || guard.user.is_none());
+        // Unauthenticated clients, and all clients while the users are unconfirmed, are rechecked
+        // in every round.
+        self.entry.login.has_changed.set(guard.users_unconfirmed || guard.user.is_none());
         self.limits = guard.limits(&self.local);
         Ok(())
     }
 }
 
-/// Checks a request.
+/// Checks that the client may run a request.
 pub(super) fn check(
     spec: &'static Spec,
     argv: Argv<'_>,
     state: &mut State,
-    local: &Local,
+    local: &WorkerState,
     reply: &mut Reply<'_>,
-) -> Result<(), Barred> {
+) -> Result<(), Denied> {
     let State { guard, queue, client, .. } = state;
-    let is_queued = queue.is_some() && !spec.executes();
+    let is_queued = queue.is_some() && !spec.is_exec();
     let error = match &guard.user {
         _ if spec.flags & NO_AUTH != 0 => return Ok(()),
         None => NO_LOGIN.to_owned(),
-        Some(_) if guard.is_cut_off && !is_queued && needs_majority(spec, client.table, local) => {
+        Some(_)
+            if guard.users_unconfirmed
+                && !is_queued
+                && needs_majority(spec, client.table, local) =>
+        {
             match guard.has_waited {
                 true => UNCONFIRMED.to_owned(),
-                false => return Err(Barred::Unconfirmed),
+                false => return Err(Denied::Unconfirmed),
             }
         }
         Some(user) => {
             // The rules may have changed since the commands were queued.
-            let queued = queue.iter().filter(|_| spec.executes()).flat_map(Queue::commands);
+            let queued = queue.iter().filter(|_| spec.is_exec()).flat_map(Queue::commands);
             let checked = std::iter::once((spec, argv))
                 .chain(queued)
                 .try_for_each(|(spec, argv)| user.rights().check(spec, argv));
@@ -220,8 +230,8 @@ pub(super) fn check(
         }
     };
     local.reject(spec);
-    if spec.executes() {
-        // Clients know by its first word that this one passes.
+    if spec.is_exec() {
+        // Keep the error code first, so that clients recognise the error as transient.
         let begin =
             if error == UNCONFIRMED { "" } else { "EXECABORT Transaction discarded because of: " };
         reply.error(&format!("{begin}{error}"));
@@ -229,16 +239,17 @@ pub(super) fn check(
         forget_watched(state, local);
     } else {
         reply.error(&error);
-        queue.iter_mut().for_each(Queue::spoil);
+        queue.iter_mut().for_each(Queue::mark_aborted);
     }
-    Err(Barred::Answered)
+    Err(Denied::Answered)
 }
 
-/// Whether a command may wait for a majority. Admitted by old users, it would run once the node is back.
-pub(super) fn needs_majority(spec: &Spec, table: TableIndex, local: &Local) -> bool {
+/// Returns whether a command may have to wait for a majority. If stale users allowed such a
+/// command, it would run once the node reconnects.
+pub(super) fn needs_majority(spec: &Spec, table: TableIndex, local: &WorkerState) -> bool {
     let is_replicated = |table| {
-        let atlas = &local.setup.atlas;
-        !atlas.is_eventual(table) && local.book.is_replicated(atlas.partition_of_key(table, b""))
+        let atlas = &local.setup.slot_map;
+        !atlas.is_eventual(table) && local.router.is_replicated(atlas.partition_of_key(table, b""))
     };
     let reaches_other_tables = match spec.run {
         Run::Data(_) => {
@@ -250,9 +261,9 @@ pub(super) fn needs_majority(spec: &Spec, table: TableIndex, local: &Local) -> b
         Run::Acl(command) => {
             matches!(command, AclCommand::SetUser | AclCommand::DeleteUsers | AclCommand::Load)
         }
-        _ => spec.executes(),
+        _ => spec.is_exec(),
     };
     local.serves()
         && (spec.data().is_some() && is_replicated(table)
-            || reaches_other_tables && local.book.is_replicated(local.setup.catalog))
+            || reaches_other_tables && local.router.is_replicated(local.setup.catalog))
 }

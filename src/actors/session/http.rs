@@ -1,12 +1,13 @@
-//! A command that comes over HTTP: alone, without a connection to the client's port.
+//! Single commands received over HTTP, which have no Session.
 //!
-//! It is executed as a client's own would be. So a pause holds it back, monitors see it, and it is counted.
+//! They are executed like any client's commands: they obey `CLIENT PAUSE`, appear in `MONITOR`, and
+//! count in the statistics.
 
-use super::ask::{send, settled};
+use super::fan_out::{await_replies, send};
 use super::guard::{NO_LOGIN, UNCONFIRMED, needs_majority};
-use super::{place, said, waiting};
-use crate::actors::local::Local;
-use crate::net::http::{Admit, Caller, Command, Proof};
+use super::{loading_error, place, slowlog_args};
+use crate::actors::worker::WorkerState;
+use crate::net::http::{Admit, Caller, ClientCredentials, Command};
 use quorate_acl::user::{DEFAULT, User};
 use quorate_base::ids::PartitionId;
 use quorate_batch::Batch;
@@ -27,14 +28,15 @@ const STOPPING: &str = "CLUSTERDOWN the node is stopping";
 const UNKNOWN: &str =
     "UNKNOWN the node is stopping with the write under way: it may have been applied";
 
-/// Says whether a request may go on, and as which user.
-pub async fn admit(admit: Admit, local: Rc<Local>) {
+/// Authenticates an HTTP request, and replies with the caller's identity or an error.
+pub async fn admit(admit: Admit, local: Rc<WorkerState>) {
     let Admit { address, proof, is_for_keys, mut reply } = admit;
     let client = Client::new(0, address.to_string(), String::new(), local.setup.steady());
-    let is_certified = matches!(proof, Proof::Certificate(_));
+    let is_certified = matches!(proof, ClientCredentials::Certificate(_));
     let caller = |user: Option<Arc<User>>| Caller {
         address,
-        is_proven: is_certified || user.as_ref().is_none_or(|user| !user.takes_any_password()),
+        is_authenticated: is_certified
+            || user.as_ref().is_none_or(|user| !user.takes_any_password()),
         user: user.map(|user| user.name().clone()),
     };
     tokio::select! {
@@ -45,35 +47,38 @@ pub async fn admit(admit: Admit, local: Rc<Local>) {
 }
 
 async fn identify(
-    proof: Proof,
+    proof: ClientCredentials,
     is_for_keys: bool,
     mut client: Client,
-    local: &Local,
+    local: &WorkerState,
 ) -> Result<Option<Arc<User>>, String> {
     local.await_users().await;
     let (users, token) = (local.users(), local.setup.credentials.borrow().token);
     let is_open = !local.setup.is_protected && users.are_open();
     let user = match proof {
-        Proof::Certificate(name)
+        ClientCredentials::Certificate(name)
             if !is_for_keys && users.get(name.as_bytes()).is_none_or(|user| user.is_on()) =>
         {
             return Ok(None);
         }
-        Proof::Certificate(name) => match users.get(name.as_bytes()) {
+        ClientCredentials::Certificate(name) => match users.get(name.as_bytes()) {
             Some(user) => user.is_on().then(|| user.clone()),
             None => users.authenticate(DEFAULT, None).cloned(),
         },
-        Proof::None | Proof::Token(_) if is_open => users.get(DEFAULT).cloned(),
-        // It is meant for a proxy in front of the node.
-        Proof::Password(name, _) if is_open && users.get(&name).is_none() => {
+        ClientCredentials::None | ClientCredentials::Token(_) if is_open => {
             users.get(DEFAULT).cloned()
         }
-        Proof::Password(name, password) => {
+        // The credentials are probably meant for a proxy in front of the node.
+        ClientCredentials::Password(name, _) if is_open && users.get(&name).is_none() => {
+            users.get(DEFAULT).cloned()
+        }
+        ClientCredentials::Password(name, password) => {
             let user = local.authenticate(&client, &name, password).await?;
-            // A user without a password has proven nothing, where a token or certificates are to protect.
+            // If a token or certificates protect the node, a user without a password does not count
+            // as authenticated.
             Some(user).filter(|user| !user.takes_any_password() || !local.setup.is_protected)
         }
-        Proof::Token(shown) => {
+        ClientCredentials::Token(shown) => {
             if local
                 .attempt(&client, b"", || token.filter(|token| *token == shown))
                 .await?
@@ -84,7 +89,7 @@ async fn identify(
             local.refuse_login(format!("a wrong token over HTTP from {}", client.address));
             None
         }
-        Proof::None => None,
+        ClientCredentials::None => None,
     };
     let user =
         user.ok_or("NOAUTH show the token, a user's password, or a certificate that names a user")?;
@@ -96,7 +101,7 @@ async fn identify(
 }
 
 /// Checks a command against the rules of the client's user, if it has one.
-fn check(argv: Argv<'_>, client: &Client, local: &Local) -> Result<(), String> {
+fn check(argv: Argv<'_>, client: &Client, local: &WorkerState) -> Result<(), String> {
     let Some(name) = &client.user else { return Ok(()) };
     let users = local.users();
     let (user, spec) = users.get(name).zip(spec::find(argv)).ok_or(NO_LOGIN)?;
@@ -106,71 +111,76 @@ fn check(argv: Argv<'_>, client: &Client, local: &Local) -> Result<(), String> {
     })
 }
 
-/// Executes a command, and gives its reply.
-pub async fn run(command: Command, local: Rc<Local>) {
-    // A node that stops waits for its clients.
+/// Executes a command and sends its reply.
+pub async fn run(command: Command, local: Rc<WorkerState>) {
+    // Count the request as a client, so that shutdown waits for it.
     let connected = local.setup.connected.clone();
     connected.fetch_add(1, Ordering::Relaxed);
-    carry_out(command, local).await;
+    execute(command, local).await;
     connected.fetch_sub(1, Ordering::Relaxed);
 }
 
-async fn carry_out(command: Command, local: Rc<Local>) {
-    let Command { client, table, words, mut reply } = command;
+async fn execute(command: Command, local: Rc<WorkerState>) {
+    let Command { client, table, args, mut reply } = command;
     let now = local.setup.steady();
     let client = Client {
         table,
         user: client.user,
         ..Client::new(0, client.address.to_string(), String::new(), now)
     };
-    let words: ArgvBuf = words.into_iter().collect();
+    let args: ArgvBuf = args.into_iter().collect();
     let mut out = Vec::new();
-    if let Some(spec) = quorate_commands::resolve(words.argv(), &mut Reply::new(&mut out, false)) {
+    if let Some(spec) = quorate_commands::resolve(args.argv(), &mut Reply::new(&mut out, false)) {
         if !wait_for_pause(spec, &local, &mut reply).await {
             return;
         }
-        // It does not wait for a majority: later users may not have accepted its password.
+        // Reject the command instead of waiting for a majority, because newer users might not
+        // accept the request's password.
         let allowed = match client.user.is_some()
             && local.await_users().await
             && needs_majority(spec, table, &local)
         {
             true => Err(UNCONFIRMED.to_owned()),
-            false => check(words.argv(), &client, &local),
+            false => check(args.argv(), &client, &local),
         };
-        match allowed.and_then(|()| begin(spec, words.argv(), &client, &local)) {
+        match allowed.and_then(|()| begin(spec, args.argv(), &client, &local)) {
             Ok((partition, batch)) => {
-                let said = said(words.argv());
-                // It may be long, and the batch has it too.
-                drop(words);
+                let said = slowlog_args(args.argv());
+                // The arguments may be large, and the batch has its own copy.
+                drop(args);
                 let begun = Instant::now();
-                match settled(local.clone(), send(&local, partition, batch)).await {
+                match await_replies(local.clone(), send(&local, partition, batch)).await {
                     Ok(replies) if replies.len() == 1 => out = replies.bytes,
                     _ if spec.flags & WRITE != 0 => Reply::new(&mut out, false).error(UNKNOWN),
                     _ => Reply::new(&mut out, false).error(STOPPING),
                 }
                 let took = begun.elapsed();
-                local.spend(spec, took);
-                local.note_round(took, Some(spec), &client, || said);
+                local.record_time(spec, took);
+                local.record_latency(took, Some(spec), &client, || said);
             }
             Err(why) => Reply::new(&mut out, false).error(&why),
         }
         local.note_reply(Some(spec), &out);
     }
-    // The client may have gone.
+    // The client may have disconnected.
     let _ = reply.send(out);
 }
 
-/// Waits while a pause holds a command back. False if its client has gone meanwhile.
-async fn wait_for_pause(spec: &Spec, local: &Local, reply: &mut oneshot::Sender<Vec<u8>>) -> bool {
-    while local.holds(spec, None) {
-        local.block(true);
+/// Waits while the command is paused. Returns false if the client has disconnected in the meantime.
+async fn wait_for_pause(
+    spec: &Spec,
+    local: &WorkerState,
+    reply: &mut oneshot::Sender<Vec<u8>>,
+) -> bool {
+    while local.is_paused(spec, None) {
+        local.count_paused(true);
         let has_gone = poll_fn(|context| match reply.poll_closed(context) {
             Poll::Ready(()) => Poll::Ready(true),
             Poll::Pending if local.poll_pause(context) => Poll::Pending,
             Poll::Pending => Poll::Ready(false),
         });
         let has_gone = has_gone.await;
-        local.block(false);
+        local.count_paused(false);
         if has_gone {
             return false;
         }
@@ -178,27 +188,27 @@ async fn wait_for_pause(spec: &Spec, local: &Local, reply: &mut oneshot::Sender<
     true
 }
 
-/// The operation of a command, and the partition that it is for; or why there is none.
+/// Plans a single-key command. Returns its partition and batch, or the error text for the client.
 fn begin(
     spec: &'static Spec,
     argv: Argv<'_>,
     client: &Client,
-    local: &Local,
+    local: &WorkerState,
 ) -> Result<(PartitionId, Batch), String> {
-    if local.is_retiring() {
+    if local.is_draining() {
         return Err(STOPPING.to_owned());
     }
     if !local.serves() {
         local.reject(spec);
-        return Err(waiting(local));
+        return Err(loading_error(local));
     }
-    if local.is_watched() {
-        local.show(client, argv);
+    if local.has_monitors() {
+        local.feed_monitors(client, argv);
     }
     local.count_call(spec);
     let head = match plan::plan(spec, argv, &place(client, local)) {
         Plan::One(head) => head,
-        Plan::Refused(why) => return Err(why),
+        Plan::Rejected(why) => return Err(why),
         _ => return Err("ERR over HTTP a command is about one key".to_owned()),
     };
     let mut counters = local.counters.borrow_mut();

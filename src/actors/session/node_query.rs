@@ -1,17 +1,17 @@
-//! What a Session does beside serving keys: commands about the whole node, pauses, monitors, and
-//! looking after a client that is slow to read.
+//! The Session's work besides key commands: node-wide commands, pauses, monitors, and backpressure
+//! for slow readers.
 
-use super::{READ_SOME, STALL, Session, UNSENT_BYTES, catalog};
-use crate::actors::bucket::{Ask, Watch};
-use crate::actors::local::{Local, MONITOR_QUEUE};
-use crate::actors::metrics::{Forget, Refresh};
+use super::{OUTPUT_FULL_TIMEOUT, STALL, Session, UNSENT_BYTES, catalog};
+use crate::actors::bucket::{AddMonitor, BucketQuery};
+use crate::actors::metrics::{Refresh, ResetStats};
+use crate::actors::worker::{MONITOR_QUEUE, WorkerState};
 use quorate_base::ids::TableIndex;
-use quorate_batch::machine::Machine;
+use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, Replies};
 use quorate_commands::Redis;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::latency::SlowArgs;
-use quorate_commands::node_query::{LookFn, NodeQuery, Question, Show};
+use quorate_commands::node_query::{NodeQuery, NodeReplyFormat, StatsFn, WorkerRequest};
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{self, DENYOOM, Spec};
 use quorate_commands::tracking;
@@ -23,59 +23,60 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-/// What a client may send, as it is set now.
-pub(super) fn limits(local: &Local) -> Limits {
-    let (limits, facts) = (&local.setup.limits, local.facts());
+/// Returns the request size limits under the current settings.
+pub(super) fn limits(local: &WorkerState) -> Limits {
+    let (limits, facts) = (&local.setup.limits, local.stats());
     Limits {
-        word_bytes: facts.settings.size("proto-max-bulk-len"),
+        arg_bytes: facts.settings.size("proto-max-bulk-len"),
         argv: limits.arguments,
         line_bytes: limits.inline,
         request_bytes: facts.settings.size("client-query-buffer-limit"),
     }
 }
 
-/// Whether a command needs memory of this node while there is none to have. What is led elsewhere
-/// is judged there.
+/// Returns whether a command may allocate memory on this node while the node is at its limit. Keys
+/// without a local replica are checked by their leader.
 pub(super) fn grows_when_full(
     spec: &Spec,
     argv: Argv<'_>,
     table: TableIndex,
-    local: &Local,
+    local: &WorkerState,
 ) -> bool {
     let here = |at: usize| {
-        let partition = local.setup.atlas.partition_of_key(table, argv.get(at));
-        local.book.placed.get(partition.index()).is_some_and(Option::is_some)
+        let partition = local.setup.slot_map.partition_of_key(table, argv.get(at));
+        local.router.placed.get(partition.index()).is_some_and(Option::is_some)
     };
     spec.flags & DENYOOM != 0 && local.is_full() && spec.keys.positions(argv.len()).any(here)
 }
 
-/// Why a command over several partitions is not begun, if it is not.
-pub(super) fn refuse_spread(argv: Argv<'_>, local: &Local) -> Option<String> {
+/// Returns an error text if a multi-partition command exceeds `limits.transaction`.
+pub(super) fn check_transaction_size(argv: Argv<'_>, local: &WorkerState) -> Option<String> {
     let (bytes, max) = (argv.bytes(), local.setup.limits.transaction);
     let text = || format!("ERR the transaction has {bytes} bytes, where {max} are allowed");
     (bytes > max).then(text)
 }
 
 impl Session {
-    /// Shows others how the client is now.
-    pub(super) fn show(&mut self) {
+    /// Updates the client's `CLIENT LIST` entry, and reloads its limits if the settings have
+    /// changed.
+    pub(super) fn update_info(&mut self) {
         if self.settings != self.local.changes() {
             self.settings = self.local.changes();
             self.limits = self.state.guard.limits(&self.local);
         }
         self.state.client.active_at = self.local.now();
         self.state.client.query_bytes = self.input.len();
-        self.state.client.output_bytes = self.outlet.unsent();
+        self.state.client.output_bytes = self.output.unsent();
         self.state.client.query_free = self.input.capacity() - self.input.len();
         self.state.client.queued = self.state.queue.as_ref().map(|queue| queue.count());
         let mut info = self.entry.info.borrow_mut();
-        match std::mem::take(&mut self.state.redraw) {
+        match std::mem::take(&mut self.state.info_changed) {
             true => *info = self.state.client.info(),
-            false => info.follow(&self.state.client),
+            false => info.refresh(&self.state.client),
         }
     }
 
-    /// Notes what became of a batch that was just answered, and how long it took.
+    /// Records the statistics and duration of a completed batch.
     #[inline]
     pub(super) fn note_batch(&self, batch: &Batch, replies: &Replies, took: Duration) {
         self.local.note_batch(took, batch, replies);
@@ -85,7 +86,7 @@ impl Session {
         let Some(first) = batch.heads().next().and_then(|head| spec::by_code(head.code)) else {
             return;
         };
-        self.local.note_round(took, Some(first.0), &self.state.client, || {
+        self.local.record_latency(took, Some(first.0), &self.state.client, || {
             let op = batch.op(0);
             let name = spec::full_name(first.0);
             let name = self.spelling.of(name.split('|').next().unwrap_or_default());
@@ -99,32 +100,37 @@ impl Session {
         });
     }
 
-    /// Notes what the client has surely changed.
+    /// Records the keys that the replies prove the client has changed.
     #[cold]
     fn confirm_writes(&self, batch: &Batch, replies: &Replies) {
         for (index, op) in batch.iter().enumerate().take(replies.len()) {
-            // The reply to a command on several keys does not say which of them it changed.
+            // The reply to a multi-key command does not identify the keys that changed.
             let mut keys = 0;
             Redis::keys(&op, &mut |_, _| keys += 1);
-            if keys == 1 && tracking::surely_changes(op.head.code, replies.get(index)) {
+            if keys == 1 && tracking::changed_key_once(op.head.code, replies.get(index)) {
                 self.local.confirm_write(self.state.client.id, op.args.get(0));
             }
         }
     }
 
-    /// Notes how long a command took that no Bucket has measured.
-    pub(super) fn note_said(&mut self, spec: &'static Spec, said: SlowArgs, begun: Instant) {
+    /// Records the duration of a command that no Bucket has timed.
+    pub(super) fn record_duration(
+        &mut self,
+        spec: &'static Spec,
+        slowlog_args: SlowArgs,
+        begun: Instant,
+    ) {
         let took = begun.elapsed();
-        self.local.spend(spec, took);
-        self.local.note_round(took, Some(spec), &self.state.client, || said);
+        self.local.record_time(spec, took);
+        self.local.record_latency(took, Some(spec), &self.state.client, || slowlog_args);
     }
 
-    /// Serves a command about the whole node.
+    /// Serves a node-wide command and writes its reply.
     pub(super) async fn answer_query(&mut self, query: NodeQuery) -> io::Result<()> {
         let mut out = std::mem::take(&mut self.out);
         match query {
             NodeQuery::Monitor => self.monitor(&mut out).await?,
-            query => self.carry_out(query, &mut out).await?,
+            query => self.execute_query(query, &mut out).await?,
         }
         self.local.note_reply(self.state.client.last, &out);
         if !self.mute {
@@ -133,24 +139,26 @@ impl Session {
         out.clear();
         self.out = out;
         self.recycle();
-        self.show();
+        self.update_info();
         Ok(())
     }
 
-    /// Carries out what a command asks of the node.
-    pub(super) async fn carry_out(
+    /// Executes a node-wide command and appends its reply.
+    pub(super) async fn execute_query(
         &mut self,
         query: NodeQuery,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
-        self.show();
+        self.update_info();
         match query {
-            NodeQuery::Ask(mut question, show) => match self.ask_users(&mut question).await {
-                Ok(()) => self.ask_node(question, &show, out).await?,
-                Err(error) => Reply::new(out, false).error(&error),
-            },
-            NodeQuery::Look(show, argv) => self.look(show, &argv, out).await?,
-            // It answers more than once, so it has no place among a transaction's replies.
+            NodeQuery::Broadcast(mut question, show) => {
+                match self.apply_user_query(&mut question).await {
+                    Ok(()) => self.query_buckets(question, &show, out).await?,
+                    Err(error) => Reply::new(out, false).error(&error),
+                }
+            }
+            NodeQuery::Collect(show, argv) => self.reply_with_stats(show, &argv, out).await?,
+            // `MONITOR` produces a stream of replies, so it cannot run in a transaction.
             NodeQuery::Monitor => {
                 Reply::new(out, false).error("ERR MONITOR isn't allowed for DENY BLOCKING client")
             }
@@ -164,49 +172,54 @@ impl Session {
 
     async fn monitor(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
         let (feed, lines) = mpsc::channel(MONITOR_QUEUE);
-        for bucket in &self.local.book.buckets {
-            let watch = Watch { client: self.state.client.id, feed: feed.clone() };
+        for bucket in &self.local.router.buckets {
+            let watch = AddMonitor { client: self.state.client.id, feed: feed.clone() };
             bucket.send(watch).await.map_err(stopping)?;
         }
         self.feed = Some(lines);
         self.state.client.monitor = true;
-        self.state.redraw = true;
-        self.show();
-        // Its rules may have changed meanwhile.
+        self.state.info_changed = true;
+        self.update_info();
+        // The user's rules may have changed during the registration.
         self.entry.review();
         Reply::new(out, self.state.client.resp3).ok();
         Ok(())
     }
 
-    async fn ask_node(
+    async fn query_buckets(
         &mut self,
-        question: Question,
-        show: &Show,
+        question: WorkerRequest,
+        show: &NodeReplyFormat,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
-        let forgets = matches!(question, Question::ForgetCounts);
+        let forgets = matches!(question, WorkerRequest::ResetCounters);
         let approved = match &question {
-            Question::Configure(approved) => approved.clone(),
+            WorkerRequest::Configure(approved) => approved.clone(),
             _ => Vec::new(),
         };
-        let mut told = Vec::new();
-        for bucket in &self.local.book.buckets {
-            told.push(bucket.send(Ask(question.clone())).await.map_err(stopping)?);
+        let mut answers = Vec::new();
+        for bucket in &self.local.router.buckets {
+            answers.push(bucket.send(BucketQuery(question.clone())).await.map_err(stopping)?);
         }
         let metrics = self.local.metrics.borrow().clone().filter(|_| forgets);
         if let Some(metrics) = metrics {
-            metrics.send(Forget).await.map_err(stopping)?;
+            metrics.send(ResetStats).await.map_err(stopping)?;
         }
         if let Some(announced) = self.local.share_settings(&approved) {
-            self.hear(announced).await?;
+            self.await_ack(announced).await?;
         }
         let now = self.local.setup.steady();
-        let slow_max = self.local.facts().settings.size("slowlog-max-len");
-        show.reply(told, now, slow_max, &mut Reply::new(out, self.state.client.resp3));
+        let slow_max = self.local.stats().settings.size("slowlog-max-len");
+        show.reply(answers, now, slow_max, &mut Reply::new(out, self.state.client.resp3));
         Ok(())
     }
 
-    async fn look(&mut self, show: LookFn, argv: &ArgvBuf, out: &mut Vec<u8>) -> io::Result<()> {
+    async fn reply_with_stats(
+        &mut self,
+        show: StatsFn,
+        argv: &ArgvBuf,
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
         let metrics = self.local.metrics.borrow().clone();
         let fresh = match metrics {
             Some(metrics) => metrics.send(Refresh).await.map_err(stopping)?,
@@ -214,19 +227,19 @@ impl Session {
         };
         let facts = match fresh {
             Some(facts) => self.local.with_settings(&facts),
-            None => self.local.facts().as_ref().clone(),
+            None => self.local.stats().as_ref().clone(),
         };
         show(&facts, argv.argv(), &mut Reply::new(out, self.state.client.resp3));
         Ok(())
     }
 
-    /// Waits until a pause is over, or the Session is to end.
+    /// Waits until the pause ends or the Session must close.
     pub(super) async fn wait_for_pause(&mut self) -> io::Result<()> {
         if self.local.pauses_writes_only() && self.holds_read_only_scripts().await {
             self.state.passes_pause = true;
             return Ok(());
         }
-        self.local.block(true);
+        self.local.count_paused(true);
         poll_fn(|context| {
             let ends = self.entry.signal.poll(context);
             match !ends && self.local.poll_pause(context) {
@@ -235,7 +248,7 @@ impl Session {
             }
         })
         .await;
-        self.local.block(false);
+        self.local.count_paused(false);
         match self.entry.signal.is_killed() {
             true => Err(killed()),
             false => Ok(()),
@@ -248,7 +261,7 @@ impl Session {
         let held = self.held.argv();
         let Some(spec) = spec::find(held) else { return false };
         let commands: Vec<_> = match &self.state.queue {
-            Some(queue) if spec.executes() => queue.commands().collect(),
+            Some(queue) if spec.is_exec() => queue.commands().collect(),
             _ => vec![(spec, held)],
         };
         for (spec, argv) in commands.into_iter().filter(|(spec, _)| spec.may_write()) {
@@ -260,8 +273,8 @@ impl Session {
         true
     }
 
-    /// Passes on what the node's clients ask, until the client itself says something.
-    pub(super) async fn pass_on(&mut self) -> io::Result<()> {
+    /// Writes monitored commands to the client, until the client sends a request.
+    pub(super) async fn stream_monitor_feed(&mut self) -> io::Result<()> {
         while let Some(mut feed) = self.feed.take() {
             if !self.state.client.monitor {
                 return Ok(());
@@ -286,47 +299,48 @@ impl Session {
         Ok(())
     }
 
-    /// Waits until the client has taken most of its replies, or is seen to take none before it
-    /// has sent the rest of its requests.
+    /// Waits until the client has read most of its replies. Returns early if it is not reading but
+    /// has sent more requests.
     pub(super) async fn wait_for_reader(&mut self) -> io::Result<()> {
         loop {
-            self.show();
-            let taken = self.outlet.taken();
+            self.update_info();
+            let taken = self.output.taken();
             let stalled = self.stalled == Some(taken);
-            let waited = timeout(STALL, self.taken_to(UNSENT_BYTES, stalled)).await;
+            let waited = timeout(STALL, self.drain_to(UNSENT_BYTES, stalled)).await;
             if let Ok(result) = waited {
                 return result;
             }
-            self.stalled = Some(taken).filter(|taken| *taken == self.outlet.taken());
+            self.stalled = Some(taken).filter(|taken| *taken == self.output.taken());
         }
     }
 
-    /// Waits, not for long, until no more than so many bytes are left.
+    /// Waits, with a timeout, until at most `left` bytes are unsent.
     pub(super) async fn wait_for_room(&mut self, left: usize) -> io::Result<()> {
-        self.show();
-        // Where that takes too long, the reply is not admitted.
-        timeout(READ_SOME, self.taken_to(left, false)).await.unwrap_or(Ok(()))
+        self.update_info();
+        // After a timeout, the caller's check of the output limit closes the client.
+        timeout(OUTPUT_FULL_TIMEOUT, self.drain_to(left, false)).await.unwrap_or(Ok(()))
     }
 
-    /// Waits until the client has taken all of its replies.
+    /// Waits until all replies have been written.
     pub(super) async fn finish(&mut self) -> io::Result<()> {
-        self.show();
-        self.taken_to(0, false).await
+        self.update_info();
+        self.drain_to(0, false).await
     }
 
-    /// Waits until no more than so many bytes are left; `or_asked`: or the client has sent more.
-    async fn taken_to(&mut self, left: usize, or_asked: bool) -> io::Result<()> {
+    /// Waits until at most `left` bytes are unsent or, if `or_has_input` is set, until the client has
+    /// sent more input.
+    async fn drain_to(&mut self, left: usize, or_has_input: bool) -> io::Result<()> {
         poll_fn(|context| {
             if self.entry.signal.poll_kill(context) {
                 return Poll::Ready(Err(killed()));
             }
-            let _ = self.outlet.poll(context);
-            if self.outlet.unsent() <= left {
+            let _ = self.output.poll(context);
+            if self.output.unsent() <= left {
                 return Poll::Ready(Ok(()));
             }
-            // Nothing more will come of a client that has closed its side.
+            // End of stream does not count as input, because no more requests will follow.
             let asked =
-                or_asked && matches!(self.stream.poll_input(context), Poll::Ready(Ok(true)));
+                or_has_input && matches!(self.stream.poll_input(context), Poll::Ready(Ok(true)));
             match asked {
                 true => Poll::Ready(Ok(())),
                 false => Poll::Pending,
@@ -336,7 +350,7 @@ impl Session {
     }
 }
 
-/// Lines that a monitor is told in one write.
+/// The maximum number of lines sent to a monitor in one write.
 const LINES_MAX: usize = 256;
 
 fn stopping<E>(_: E) -> io::Error {

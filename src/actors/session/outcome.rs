@@ -1,8 +1,8 @@
-//! What a destination made of a batch, and what is said in the place of one that did not answer.
+//! Converts the outcome of a batch to replies, with error replies if the destination failed.
 
 use crate::actors::bucket::{Failure, Outcome};
 use quorate_base::ids::NodeId;
-use quorate_batch::machine::Machine;
+use quorate_batch::machine::StateMachine;
 use quorate_batch::round;
 use quorate_batch::{Batch, Replies};
 use quorate_commands::Redis;
@@ -11,11 +11,11 @@ use quorate_store::tables::Access;
 use std::io;
 use tokio::sync::oneshot;
 
-/// What a destination made of a batch, or what is to be said in its place.
+/// Returns a batch with its replies, or with error replies if it failed.
 ///
 /// # Errors
 /// When the node is stopping.
-pub(super) fn landed(
+pub(super) fn into_replies(
     outcome: Result<Outcome, oneshot::error::RecvError>,
 ) -> io::Result<(Batch, Replies)> {
     match outcome {
@@ -28,12 +28,12 @@ pub(super) fn landed(
     }
 }
 
-/// Why nothing is answered any more.
+/// Returns the error that ends a Session during shutdown.
 pub(super) fn stopping() -> io::Error {
     io::Error::other("the node is stopping")
 }
 
-/// The replies to operations that a destination did not answer.
+/// Returns the error replies for a batch that failed.
 fn failed(batch: &Batch, failure: &Failure) -> Replies {
     match failure {
         Failure::Unknown(node) => {
@@ -50,7 +50,8 @@ fn failed(batch: &Batch, failure: &Failure) -> Replies {
     }
 }
 
-/// Says what can be said of operations that were under way when a node was lost.
+/// Appends the error for an operation that was in flight when a node was lost. `None` stands for a
+/// transaction.
 pub(super) fn unknown(lost: Option<(NodeId, Access)>, out: &mut Vec<u8>) {
     let mut reply = Reply::new(out, false);
     match lost {

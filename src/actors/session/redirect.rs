@@ -1,13 +1,13 @@
-//! Operations that met a node which does not lead their partition (any more, or yet).
+//! Retries operations that reached a node that is not the leader of their partition.
 //!
-//! They were not executed, so they may be asked of the leader; while there is none they wait,
-//! bounded by [`Limits::failover_wait`](quorate_config::Limits). Operations on one partition go
-//! together and in order, as they came.
+//! Such operations were not executed, so they can safely be resent. While there is no leader they
+//! wait, for at most [`Limits::failover_wait`](quorate_config::Limits). Operations on the same
+//! partition are resent together, in their original order.
 
-use super::outcome::landed;
-use crate::actors::bucket::{Answer, Execute};
-use crate::actors::local::Local;
-use quorate_batch::machine::Machine;
+use super::outcome::into_replies;
+use crate::actors::bucket::{Execute, ReplyTo};
+use crate::actors::worker::WorkerState;
+use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::round::Redirect;
 use quorate_batch::{Batch, Replies};
@@ -18,27 +18,28 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-/// How long to wait after a node was asked that does not lead.
-const PAUSE: Duration = Duration::from_millis(5);
+/// The delay between retries.
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// How much of the time that one asking took is held against the partition, at most: a node that has no
-/// leader to name says so at once. What takes longer waits for one that is busy.
-const ASKING_MAX: Duration = Duration::from_millis(100);
+/// The most that one attempt counts towards the failover timeout. A node that is not the leader
+/// replies at once, so a longer attempt was waiting for a busy leader.
+const ATTEMPT_CHARGE_MAX: Duration = Duration::from_millis(100);
 
-/// Has operations that met a node that does not lead executed by the leader. Returns the batch and its
-/// replies without any from a node that does not lead; what its leaders left is left.
+/// Resends the operations that reached a non-leader until a leader answers them or the timeout
+/// expires. Returns the batch and the combined replies. Operations that a leader has deferred stay
+/// unanswered.
 ///
 /// # Errors
 /// When the node is stopping.
-pub(super) async fn settle(
+pub(super) async fn retry_on_leader(
     batch: Batch,
     mut replies: Replies,
-    local: Rc<Local>,
+    local: Rc<WorkerState>,
 ) -> io::Result<(Batch, Replies)> {
     let mut waited = Duration::ZERO;
     let mut redirect = Redirect::of(&mut replies);
     let mut pause = Duration::ZERO;
-    while !redirect.is_over() {
+    while !redirect.is_done() {
         if waited >= local.setup.limits.failover_wait {
             redirect.give_up(&batch, |partition, reply| {
                 Redis::refuse(&Refusal::NoLeader(partition), reply);
@@ -47,22 +48,22 @@ pub(super) async fn settle(
         }
         let begun = Instant::now();
         sleep(pause).await;
-        pause = PAUSE;
-        let mut asked = Vec::new();
+        pause = RETRY_DELAY;
+        let mut pending = Vec::new();
         for (destination, (indices, share)) in
-            redirect.shares(&batch, |partition| local.book.route(partition))
+            redirect.take_by_destination(&batch, |partition| local.router.route(partition))
         {
             let (answer, outcome) = oneshot::channel();
-            let answer = Answer::Session(answer);
+            let answer = ReplyTo::Session(answer);
             let execute = Execute { batch: share, replies: Replies::default(), answer };
-            local.book.execute(destination, execute);
-            asked.push((indices, outcome));
+            local.router.execute(destination, execute);
+            pending.push((indices, outcome));
         }
-        for (indices, outcome) in asked {
-            let (_, replies) = landed(outcome.await)?;
+        for (indices, outcome) in pending {
+            let (_, replies) = into_replies(outcome.await)?;
             redirect.take(&indices, &replies);
         }
-        waited += begun.elapsed().min(ASKING_MAX);
+        waited += begun.elapsed().min(ATTEMPT_CHARGE_MAX);
     }
     let replies = redirect.finish::<Redis>(&batch, &replies);
     Ok((batch, replies))

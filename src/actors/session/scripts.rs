@@ -1,30 +1,30 @@
-//! A client's calls of scripts. Those that follow each other are gathered, and served once all before them are
-//! answered.
+//! A client's script calls. Consecutive calls are gathered, and run after all earlier commands have
+//! been answered.
 
 use super::guard::Guard;
-use super::outcome::landed;
-use super::transaction::{conclude, conclude_exec, forget_watched};
-use super::{Session, catalog, convoy, place, said};
-use crate::actors::bucket::{Answer, Execute, Serve};
-use crate::actors::local::Local;
+use super::outcome::into_replies;
+use super::transaction::{forget_watched, write_exec_result, write_result};
+use super::{Session, catalog, place, script_batch, slowlog_args};
+use crate::actors::bucket::{Execute, ReplyTo, Serve};
 use crate::actors::submission::Submitted;
+use crate::actors::worker::WorkerState;
 use quorate_acl::denials::Denial;
 use quorate_base::ids::{Now, PartitionId};
-use quorate_batch::flight::KEEP_BYTES_MAX;
+use quorate_batch::in_flight::KEEP_BYTES_MAX;
 use quorate_batch::refusal::Refusal;
-use quorate_batch::{Batch, Op, OpHead, Part, Replies};
+use quorate_batch::{Batch, Op, OpHead, OpResult, Replies};
 use quorate_commands::argv::{Argv, ArgvBuf};
-use quorate_commands::plan::Placing;
+use quorate_commands::plan::RoutingContext;
 use quorate_commands::reply::Reply;
 use quorate_commands::scripts::{Callee, ScriptCommand};
 use quorate_commands::spec::{self, Run, Spec};
 use quorate_commands::transaction::Queue;
 use quorate_pubsub::TopicKind;
-use quorate_scripting::call::{CallAnswer, CallList, Notice};
-use quorate_scripting::convoys::{CONVOY_CALLS_MAX, declares_key_in};
+use quorate_scripting::batching::{TXN_BATCH_CALLS_MAX, declares_key_in};
+use quorate_scripting::call::{CallList, CallResult, Notice};
 use quorate_scripting::job::CallResults;
-use quorate_scripting::route::{Site, Whereabouts, next_group};
-use quorate_txn::protocol::Ended;
+use quorate_scripting::route::{PartitionRoute, Site, next_group};
+use quorate_txn::protocol::TxnResult;
 use std::future::poll_fn;
 use std::io;
 use std::ops::Range;
@@ -32,30 +32,30 @@ use std::rc::Rc;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// Replies are written once they are so many bytes, or have waited for a transaction.
+/// Replies are written once they reach this many bytes, and before waiting for a transaction.
 const WRITE_BYTES: usize = 64 << 10;
 
-/// So many messages of scripts are published before any other client has its turn.
+/// The number of script messages that are published before yielding to other clients.
 const NOTICES_PER_TURN: usize = 512;
 
-/// Calls that were gathered. It is used again and keeps its buffers.
+/// The gathered script calls. The value is reused, to keep its buffers.
 #[derive(Default)]
 pub(super) struct Calls {
-    /// The words of all of them.
-    words: ArgvBuf,
-    asked: Vec<Asked>,
-    /// How many are answered.
+    /// The arguments of all calls, concatenated.
+    args: ArgvBuf,
+    gathered: Vec<GatheredCall>,
+    /// The number of calls that have been answered.
     answered: usize,
-    /// The next ones, whose scripts are found.
+    /// The next calls to run, with their scripts resolved.
     list: CallList,
-    /// For the batches that go to Buckets.
+    /// Reusable buffers for the batches sent to Buckets.
     spare: (Batch, Replies),
 }
 
-struct Asked {
+struct GatheredCall {
     spec: &'static Spec,
     callee: Callee,
-    words: Range<usize>,
+    args: Range<usize>,
     is_mute: bool,
 }
 
@@ -67,35 +67,36 @@ impl Calls {
         argv: Argv<'_>,
         is_mute: bool,
     ) {
-        let first = self.words.argv().len();
-        argv.from(0).for_each(|word| self.words.push(word));
-        self.asked.push(Asked { spec, callee, words: first..first + argv.len(), is_mute });
+        let first = self.args.argv().len();
+        argv.from(0).for_each(|word| self.args.push(word));
+        self.gathered.push(GatheredCall { spec, callee, args: first..first + argv.len(), is_mute });
     }
 
     pub(super) fn len(&self) -> usize {
-        self.asked.len()
+        self.gathered.len()
     }
 }
 
-/// Whether a request would be gathered as a call.
+/// Returns whether a request is a valid, permitted script call.
 pub(super) fn is_call(argv: Argv<'_>, guard: &Guard) -> bool {
     spec::lookup(argv.name()).is_some_and(|spec| {
-        spec.callee().is_some() && spec.admits(argv.len()) && guard.allows(spec, argv)
+        spec.callee().is_some() && spec.accepts_arity(argv.len()) && guard.allows(spec, argv)
     })
 }
 
 fn reply_of(answer: &[u8]) -> &[u8] {
-    match CallAnswer::read(answer) {
-        CallAnswer::Reply(reply, _) => reply,
+    match CallResult::read(answer) {
+        CallResult::Reply(reply, _) => reply,
         _ => answer,
     }
 }
 
-/// Finds the script of a call, and appends the call to a list. `micros` is its time.
+/// Resolves a call's script and appends the call to `list`. `micros` is the wall-clock time that
+/// the script sees.
 async fn resolve(
-    local: &Rc<Local>,
+    local: &Rc<WorkerState>,
     (spec, callee, argv): (&Spec, Callee, Argv<'_>),
-    place: &Placing<'_>,
+    place: &RoutingContext<'_>,
     (now, micros): (Now, u64),
     list: &mut CallList,
 ) -> Result<(), Vec<u8>> {
@@ -110,8 +111,9 @@ async fn resolve(
     Ok(list.push((spec, callee), argv, &program, place, chance)?)
 }
 
-/// The clocks for calls that have `begun`, once the cache can be trusted.
-async fn look(local: &Rc<Local>, begun: Instant) -> (Now, u64) {
+/// Renews the script cache's lease if it has expired. Returns the current clocks, and the
+/// wall-clock time of `begun` in microseconds.
+async fn read_clocks(local: &Rc<WorkerState>, begun: Instant) -> (Now, u64) {
     let now = (local.setup.clock)();
     if catalog::has_lapsed(local, now) {
         Box::pin(catalog::renew(local)).await;
@@ -120,16 +122,16 @@ async fn look(local: &Rc<Local>, begun: Instant) -> (Now, u64) {
 }
 
 impl Session {
-    /// Serves the calls that were gathered.
+    /// Runs the gathered script calls and writes their replies.
     pub(super) async fn call_scripts(&mut self) -> io::Result<()> {
         let Some(mut calls) = self.gathered.calls.take() else { return Ok(()) };
         let (local, begun) = (self.local.clone(), Instant::now());
-        let (place, clocks) = (place(&self.state.client, &local), look(&local, begun).await);
+        let (place, clocks) = (place(&self.state.client, &local), read_clocks(&local, begun).await);
         calls.list.restrict(self.state.guard.restrictions());
         calls.list.report_changes(self.state.reads.writing);
         for index in 0..calls.len() {
-            let Asked { spec, callee, ref words, .. } = calls.asked[index];
-            let argv = calls.words.argv().part(words.clone());
+            let GatheredCall { spec, callee, ref args, .. } = calls.gathered[index];
+            let argv = calls.args.argv().part(args.clone());
             if let Err(error) =
                 resolve(&local, (spec, callee, argv), &place, clocks, &mut calls.list).await
             {
@@ -140,14 +142,14 @@ impl Session {
             }
         }
         self.run_list(&mut calls).await?;
-        let (took, Asked { spec, words, .. }) = (begun.elapsed(), &calls.asked[0]);
-        local.spend(spec, took);
-        local.note_round(took, Some(spec), &self.state.client, || {
-            said(calls.words.argv().part(words.clone()))
+        let (took, GatheredCall { spec, args, .. }) = (begun.elapsed(), &calls.gathered[0]);
+        local.record_time(spec, took);
+        local.record_latency(took, Some(spec), &self.state.client, || {
+            slowlog_args(calls.args.argv().part(args.clone()))
         });
-        if calls.words.argv().bytes() + calls.spare.1.bytes.capacity() <= KEEP_BYTES_MAX {
-            calls.words.clear();
-            calls.asked.clear();
+        if calls.args.argv().bytes() + calls.spare.1.bytes.capacity() <= KEEP_BYTES_MAX {
+            calls.args.clear();
+            calls.gathered.clear();
             calls.answered = 0;
             self.gathered.calls = Some(calls);
         }
@@ -156,23 +158,27 @@ impl Session {
         Ok(())
     }
 
-    /// Runs the calls whose scripts are found, group by group.
+    /// Runs the resolved calls, one group at a time.
     async fn run_list(&mut self, calls: &mut Calls) -> io::Result<()> {
         let (local, first, count) = (self.local.clone(), calls.answered, calls.list.ops().len());
         let about = |id: PartitionId| {
             let (bucket, is_logged) =
-                (local.book.placed[id.index()], local.setup.logged[id.index()]);
+                (local.router.placed[id.index()], local.setup.logged[id.index()]);
             let unlogged_in = bucket.filter(|_| !is_logged);
-            Whereabouts { unlogged_in, is_replicated_here: is_logged && bucket.is_some() }
+            PartitionRoute { unlogged_in, is_replicated_here: is_logged && bucket.is_some() }
         };
         while calls.answered - first < count {
-            let (next, atlas) = (calls.answered - first, &local.setup.atlas);
-            let group =
-                next_group((&calls.list, next), &local.scripts.habits.borrow(), atlas, about);
+            let (next, atlas) = (calls.answered - first, &local.setup.slot_map);
+            let group = next_group(
+                (&calls.list, next),
+                &local.scripts.predicted_keys.borrow(),
+                atlas,
+                about,
+            );
             let locked = match group {
                 (Some(site), end) if self.run_in_place(calls, site, next..end).await? => 0..0,
-                // Those behind it are likely to need locks too.
-                (Some(_), _) => next..count.min(next + CONVOY_CALLS_MAX),
+                // The first call needs locks, so the following calls probably do too.
+                (Some(_), _) => next..count.min(next + TXN_BATCH_CALLS_MAX),
                 (None, end) => next..end,
             };
             if !locked.is_empty() {
@@ -186,7 +192,8 @@ impl Session {
         Ok(())
     }
 
-    /// Has a Bucket run some calls, as far as it gets. False if the first one needs locks.
+    /// Runs as many calls of a group as possible in a Bucket, without locks. Returns false if the
+    /// first call needs locks.
     async fn run_in_place(
         &mut self,
         calls: &mut Calls,
@@ -196,7 +203,7 @@ impl Session {
         let (destination, partition) = match site {
             Site::Anywhere => (self.local.own(), PartitionId(0)),
             Site::Bucket(bucket) => (bucket, PartitionId(0)),
-            Site::Leader(partition) => (self.local.book.route(partition), partition),
+            Site::Leader(partition) => (self.local.router.route(partition), partition),
         };
         let (mut batch, mut replies) = std::mem::take(&mut calls.spare);
         for with_text in [false, true] {
@@ -206,33 +213,33 @@ impl Session {
                 let op = calls.list.ops().op(index);
                 let op = Op { head: OpHead { partition, ..op.head }, ..op };
                 match with_text && index == group.start {
-                    true => CallList::introduce(&op, calls.list.text(index), &mut batch),
+                    true => CallList::push_with_source(&op, calls.list.text(index), &mut batch),
                     false => batch.push_op(&op),
                 }
             }
-            (batch, replies) = self.ask_bucket(destination, batch, replies).await?;
-            if !matches!(CallAnswer::read(&replies.bytes), CallAnswer::NeedsText) {
+            (batch, replies) = self.execute_at(destination, batch, replies).await?;
+            if !matches!(CallResult::read(&replies.bytes), CallResult::NeedsText) {
                 break;
             }
         }
-        self.tell_notices(&replies).await;
+        self.publish_notices(&replies).await;
         let mut done = 0;
         while done < group.len()
-            && let Part::Answered(answer) = replies.part(done)
-            && let CallAnswer::Reply(..) = CallAnswer::read(answer)
+            && let OpResult::Answered(answer) = replies.result(done)
+            && let CallResult::Reply(..) = CallResult::read(answer)
         {
             self.answer_call(calls, answer).await?;
             done += 1;
         }
         calls.spare = (batch, replies);
         if (1..group.len()).contains(&done) {
-            // It takes long: the sockets are looked at before the rest is asked for.
+            // The group was cut short. Let the runtime poll the sockets before the rest is sent.
             tokio::task::yield_now().await;
         }
         Ok(done > 0)
     }
 
-    async fn ask_bucket(
+    async fn execute_at(
         &self,
         destination: usize,
         batch: Batch,
@@ -241,9 +248,9 @@ impl Session {
         if !self.local.is_own(destination) {
             let (answer, outcome) = oneshot::channel();
             self.local
-                .book
-                .execute(destination, Execute { batch, replies, answer: Answer::Session(answer) });
-            return landed(outcome.await);
+                .router
+                .execute(destination, Execute { batch, replies, answer: ReplyTo::Session(answer) });
+            return into_replies(outcome.await);
         }
         if self.local.submissions.submit(Submitted {
             batch,
@@ -256,10 +263,11 @@ impl Session {
         Ok((served.batch, served.replies))
     }
 
-    /// Has some calls run under locks: together, or else one by one.
+    /// Runs calls under locks in one transaction, or one by one if that is refused.
     async fn run_locked(&mut self, calls: &mut Calls, group: Range<usize>) -> io::Result<()> {
         let (mut next, mut together) = (group.start, group.len());
-        // A partition that one call has already waited for in vain. Later calls do not wait again.
+        // A partition for which a call has timed out waiting for a leader. Later calls on it fail
+        // at once.
         let mut leaderless = None;
         while next < group.end && !self.entry.signal.is_killed() {
             if !self.out.is_empty() {
@@ -269,26 +277,26 @@ impl Session {
             list.extend(&calls.list, next..next + together);
             let mut failure = Vec::new();
             let is_needed =
-                |id: &_| declares_key_in(&list.ops().op(0), *id, &self.local.setup.atlas);
-            let arrival = match leaderless.filter(is_needed) {
-                Some(partition) => Err(Ended::Refused(Refusal::NoLeader(partition))),
-                None => convoy::join(&self.local, list).await,
+                |id: &_| declares_key_in(&list.ops().op(0), *id, &self.local.setup.slot_map);
+            let result = match leaderless.filter(is_needed) {
+                Some(partition) => Err(TxnResult::Refused(Refusal::NoLeader(partition))),
+                None => script_batch::join(&self.local, list).await,
             };
-            let answers = match arrival {
+            let answers = match result {
                 Ok(results) => self.record_writes(results),
-                Err(Ended::Refused(_)) if together > 1 => {
+                Err(TxnResult::Refused(_)) if together > 1 => {
                     together = 1;
                     continue;
                 }
                 Err(ended) => {
-                    if let Ended::Refused(Refusal::NoLeader(partition)) = ended {
+                    if let TxnResult::Refused(Refusal::NoLeader(partition)) = ended {
                         leaderless = Some(partition);
                     }
-                    conclude(ended, &mut Reply::new(&mut failure, false), |_, _| {});
+                    write_result(ended, &mut Reply::new(&mut failure, false), |_, _| {});
                     Replies::default()
                 }
             };
-            self.tell_notices(&answers).await;
+            self.publish_notices(&answers).await;
             for index in 0..together {
                 let answer = if failure.is_empty() { answers.get(index) } else { &failure };
                 self.answer_call(calls, answer).await?;
@@ -304,9 +312,9 @@ impl Session {
         results.answers
     }
 
-    /// Gives the next call its answer.
+    /// Appends the reply of the next unanswered call.
     async fn answer_call(&mut self, calls: &mut Calls, answer: &[u8]) -> io::Result<()> {
-        let Asked { spec, is_mute, .. } = calls.asked[calls.answered];
+        let GatheredCall { spec, is_mute, .. } = calls.gathered[calls.answered];
         calls.answered += 1;
         let reply = reply_of(answer);
         self.local.note_reply(Some(spec), reply);
@@ -319,12 +327,12 @@ impl Session {
         Ok(())
     }
 
-    /// Publishes and logs what scripts have said, now that they have taken effect: all of it, whatever
-    /// becomes of their client.
-    async fn tell_notices(&mut self, answers: &Replies) {
+    /// Publishes the messages and writes the log lines of scripts that have committed. All are
+    /// processed, even if the client has disconnected.
+    async fn publish_notices(&mut self, answers: &Replies) {
         let notices =
-            (0..answers.len()).filter_map(|index| match CallAnswer::read(answers.get(index)) {
-                CallAnswer::Reply(_, notices) => Some(notices),
+            (0..answers.len()).filter_map(|index| match CallResult::read(answers.get(index)) {
+                CallResult::Reply(_, notices) => Some(notices),
                 _ => None,
             });
         for (count, notice) in (1_usize..).zip(notices.flatten()) {
@@ -346,11 +354,11 @@ impl Session {
                     continue;
                 }
             };
-            // Both waits fail only where the Session is to end, which its next step finds too.
+            // Both waits fail only if the Session was killed, which its next step detects too.
             let _ = Box::pin(self.catch_up()).await;
             self.local.publish(kind, channel, message);
-            if self.local.is_crowded() {
-                let _ = self.wait_for_arrival().await;
+            if self.local.is_backlogged() {
+                let _ = self.wait_for_window().await;
             }
             if count.is_multiple_of(NOTICES_PER_TURN) {
                 tokio::task::yield_now().await;
@@ -358,21 +366,21 @@ impl Session {
         }
     }
 
-    /// Executes a transaction that calls scripts. All of its commands on keys run under the same locks.
+    /// Executes a transaction that calls scripts. All of its key commands run under the same locks.
     pub(super) async fn exec_scripted(&mut self, queue: Queue) -> io::Result<()> {
-        /// Where a command's reply comes from.
+        /// The source of a command's reply.
         enum From {
             Known(Vec<u8>),
             Call(usize),
             Later(&'static Spec, ArgvBuf),
         }
-        self.state.redraw = true;
+        self.state.info_changed = true;
         let (local, mut client) = (self.local.clone(), self.state.client.clone());
-        let clocks = look(&local, Instant::now()).await;
+        let clocks = read_clocks(&local, Instant::now()).await;
         let (mut list, mut steps) = (CallList::default(), Vec::new());
         list.restrict(self.state.guard.restrictions());
-        for (spec, words) in queue.into_commands() {
-            let (argv, place, next) = (words.argv(), place(&client, &local), list.ops().len());
+        for (spec, args) in queue.into_commands() {
+            let (argv, place, next) = (args.argv(), place(&client, &local), list.ops().len());
             let mut known = Vec::new();
             let mut reply = Reply::new(&mut known, client.resp3);
             match spec.run {
@@ -383,19 +391,19 @@ impl Session {
                         reply.error_bytes(&error);
                     }
                 }
-                // A call behind it may need it.
+                // Load the script now, because a later call may need it.
                 Run::Script(load @ ScriptCommand::Load) => {
                     catalog::serve(&local, load, argv, &mut reply).await
                 }
                 Run::Data(_) => list.push_command(spec, argv, &place, local.seed(clocks.1)),
                 Run::Control(_) => reply.ok(),
                 _ => {
-                    client.foresee(spec, argv, &local.facts());
-                    steps.push(From::Later(spec, words));
+                    client.dry_run(spec, argv, &local.stats());
+                    steps.push(From::Later(spec, args));
                     continue;
                 }
             }
-            // The catalog is out of reach. The client will try again, so nothing may be done now.
+            // The catalog is unreachable. The client will retry, so nothing may be executed now.
             if let Some(error) = known.strip_prefix(b"-")
                 && !(error.starts_with(b"ERR") || error.starts_with(b"NOSCRIPT"))
             {
@@ -405,26 +413,27 @@ impl Session {
             }
             steps.push(if known.is_empty() { From::Call(next) } else { From::Known(known) });
         }
-        let arrival =
-            convoy::run(&local, list, Some(self.state.watching.watched().collect()), true).await;
+        let result =
+            script_batch::run(&local, list, Some(self.state.watching.watched().collect()), true)
+                .await;
         forget_watched(&mut self.state, &local);
         let mut out = std::mem::take(&mut self.out);
         let mut reply = Reply::new(&mut out, self.state.client.resp3);
-        match arrival {
-            Err(ended) => conclude_exec(ended, &mut reply, |_, _| {}),
+        match result {
+            Err(ended) => write_exec_result(ended, &mut reply, |_, _| {}),
             Ok(results) => {
                 let answers = self.record_writes(results);
-                self.tell_notices(&answers).await;
+                self.publish_notices(&answers).await;
                 reply.array(steps.len());
                 for step in steps {
                     match step {
                         From::Known(known) => out.extend(known),
                         From::Call(index) => out.extend(reply_of(answers.get(index))),
-                        From::Later(spec, words) => {
-                            self.serve_later(spec, words.argv(), &mut out).await?
+                        From::Later(spec, args) => {
+                            self.serve_later(spec, args.argv(), &mut out).await?
                         }
                     }
-                    self.admit(out.len())?;
+                    self.check_output_limit(out.len())?;
                 }
             }
         }

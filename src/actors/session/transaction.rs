@@ -1,79 +1,92 @@
-//! `MULTI`, `EXEC` and `WATCH`, and what a transaction's end is to its client.
+//! `MULTI`, `EXEC` and `WATCH`, and the conversion of transaction results to replies.
 
 use super::outcome::{stopping, unknown};
 use super::{Next, Session, State, catalog, node_query, place};
-use crate::actors::bucket::{Answer, Execute};
+use crate::actors::bucket::{Execute, ReplyTo};
 use crate::actors::coordinator::{Begin, Start};
-use crate::actors::local::Local;
+use crate::actors::worker::WorkerState;
 use quorate_batch::Replies;
-use quorate_batch::machine::Machine;
+use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_commands::argv::{Argv, ArgvBuf};
-use quorate_commands::plan::{self, PieceLayout, Plan};
+use quorate_commands::plan::{self, Plan, ReplyLayout};
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{Control, NO_MULTI, Run, Spec};
-use quorate_commands::transaction::{Counts, Exec, Queue, Script, Step, read_versions};
+use quorate_commands::transaction::{Counts, Exec, ExecReplyPlan, Queue, Step, read_versions};
 use quorate_commands::{Redis, refusal_text};
 use quorate_pubsub::TopicKind;
-use quorate_txn::protocol::{Ended, Work};
+use quorate_txn::protocol::{TxnRequest, TxnResult};
 use std::io;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 impl Session {
-    /// Has the Coordinator run a transaction.
-    pub(super) async fn coordinate(&mut self, work: Work) -> io::Result<Ended> {
+    /// Runs a transaction on the Coordinator.
+    pub(super) async fn coordinate(&mut self, work: TxnRequest) -> io::Result<TxnResult> {
         self.coordinate_as(work, false).await
     }
 
     /// Runs a transaction. If it `fails_fast`, it is refused after a short wait for a lock or a leader.
-    pub(super) async fn coordinate_as(&self, work: Work, fails_fast: bool) -> io::Result<Ended> {
+    pub(super) async fn coordinate_as(
+        &self,
+        work: TxnRequest,
+        fails_fast: bool,
+    ) -> io::Result<TxnResult> {
         self.local.counters.borrow_mut().transactions += 1;
-        let (told, ended) = oneshot::channel();
-        self.local.book.coordinator.do_send(Begin(vec![Start { work, fails_fast, ended: told }]));
+        let (response, ended) = oneshot::channel();
+        self.local.router.coordinator.do_send(Begin(vec![Start {
+            work,
+            fails_fast,
+            ended: response,
+        }]));
         ended.await.map_err(|_| stopping())
     }
 
-    /// Runs a command over several partitions.
-    pub(super) async fn spread(&mut self, work: Work, layout: PieceLayout) -> io::Result<()> {
+    /// Runs a multi-partition command and writes its reply.
+    pub(super) async fn run_multi_partition(
+        &mut self,
+        work: TxnRequest,
+        layout: ReplyLayout,
+    ) -> io::Result<()> {
         let ended = self.coordinate(work).await?;
         let resp3 = self.state.client.resp3;
-        conclude(ended, &mut Reply::new(&mut self.out, resp3), |replies, reply| {
+        write_result(ended, &mut Reply::new(&mut self.out, resp3), |replies, reply| {
             layout.merge(&replies, reply);
         });
         self.write_out().await
     }
 
-    /// Executes a transaction.
-    pub(super) async fn exec(&mut self, work: Work, script: Script) -> io::Result<()> {
-        self.state.redraw = true;
-        let ended = match work.shares.is_empty() {
-            true => Ended::Done(Vec::new()),
+    /// Runs an `EXEC` and writes its reply.
+    pub(super) async fn exec(&mut self, work: TxnRequest, script: ExecReplyPlan) -> io::Result<()> {
+        self.state.info_changed = true;
+        let ended = match work.parts.is_empty() {
+            true => TxnResult::Done(Vec::new()),
             false => self.coordinate(work).await?,
         };
         forget_watched(&mut self.state, &self.local);
         let mut out = std::mem::take(&mut self.out);
-        if let Ended::Done(replies) = ended {
+        if let TxnResult::Done(replies) = ended {
             Reply::new(&mut out, self.state.client.resp3).array(script.steps.len());
             let mut counts = Counts::default();
             for step in &script.steps {
                 let resp3 = self.state.client.resp3;
                 step.merge(&replies, &mut counts, &mut Reply::new(&mut out, resp3));
-                if let Step::Later(spec, argv_buf) = step {
+                if let Step::Deferred(spec, argv_buf) = step {
                     self.serve_later(spec, argv_buf.argv(), &mut out).await?;
-                    // Each may tell of every key there is.
-                    self.admit(out.len())?;
+                    // Check after each step, because a single reply may list every key.
+                    self.check_output_limit(out.len())?;
                 }
             }
         } else {
-            conclude_exec(ended, &mut Reply::new(&mut out, self.state.client.resp3), |_, _| {});
+            write_exec_result(ended, &mut Reply::new(&mut out, self.state.client.resp3), |_, _| {});
         }
         self.out = out;
         self.write_out().await
     }
 
-    /// Serves a command of a transaction that has no part in its work.
+    /// Runs a queued command that is not part of the atomic work, after the transaction has
+    /// committed.
     pub(super) async fn serve_later(
         &mut self,
         spec: &'static Spec,
@@ -82,7 +95,7 @@ impl Session {
     ) -> io::Result<()> {
         let local = self.local.clone();
         // An earlier step may have taken long, or have changed the user.
-        self.state.follow_login();
+        self.state.reload_user();
         let user = self.entry.login.user().ok_or_else(super::killed)?;
         if let Err(denial) = user.rights().check(spec, argv) {
             Reply::new(out, false).error(&denial.error());
@@ -94,8 +107,8 @@ impl Session {
         let mut reply = Reply::new(out, client.resp3);
         match plan::plan(spec, argv, &place) {
             Plan::Session(run) => {
-                run(client, &local.facts(), argv, &mut reply);
-                self.outlet.speak(client.resp3);
+                run(client, &local.stats(), argv, &mut reply);
+                self.output.set_resp3(client.resp3);
             }
             Plan::PubSub(PubSubCall::Subscribe(TopicKind::Shard)) => {
                 reply.error("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client");
@@ -106,76 +119,78 @@ impl Session {
             }
             Plan::Acl(command) => Box::pin(self.serve_acl(command, argv, out)).await,
             Plan::Node(run) => {
-                let order = run(client, &local.facts(), argv, &mut reply);
+                let order = run(client, &local.stats(), argv, &mut reply);
                 if let Some(order) = order {
-                    return self.carry_out(order, out).await;
+                    return self.execute_query(order, out).await;
                 }
             }
-            Plan::One(head) => self.ask_one(head, argv.from(1), out).await?,
-            Plan::Each { batches, layout } => return self.ask_each(batches, layout, out).await,
-            Plan::Walk(walk) => return self.ask_in_turn(walk, out).await,
-            Plan::Refused(error) => reply.error(&error),
-            // What locks is part of the work.
-            Plan::Spread { .. } => reply.error("ERR syntax error"),
+            Plan::One(head) => self.execute_one(head, argv.from(1), out).await?,
+            Plan::FanOut { batches, layout } => {
+                return self.fan_out_into(batches, layout, out).await;
+            }
+            Plan::Scan(walk) => return self.scan_into(walk, out).await,
+            Plan::Rejected(error) => reply.error(&error),
+            // Unreachable in practice: commands that need locks are part of the transaction's work.
+            Plan::MultiPartition { .. } => reply.error("ERR syntax error"),
         }
         Ok(())
     }
 
-    /// Asks for the versions of keys and remembers them for the next `EXEC`.
+    /// Reads the versions of keys and stores them for the next `EXEC`.
     pub(super) async fn watch(&mut self, argv_buf: ArgvBuf, plan: Plan) -> io::Result<()> {
         let keys = || argv_buf.argv().from(1);
-        let mut told = Vec::new();
+        let mut response = Vec::new();
         match plan {
-            Plan::One(head) => self.ask_one(head, keys(), &mut told).await?,
-            Plan::Spread { work, layout } => {
+            Plan::One(head) => self.execute_one(head, keys(), &mut response).await?,
+            Plan::MultiPartition { work, layout } => {
                 let ended = self.coordinate(work).await?;
-                conclude(ended, &mut Reply::new(&mut told, false), |replies, reply| {
+                write_result(ended, &mut Reply::new(&mut response, false), |replies, reply| {
                     layout.merge(&replies, reply);
                 });
             }
             _ => {}
         }
-        match read_versions(&told).filter(|versions| versions.len() == keys().count()) {
+        match read_versions(&response).filter(|versions| versions.len() == keys().count()) {
             Some(versions) => {
                 let table = self.state.client.table;
-                let atlas = &self.local.setup.atlas;
+                let atlas = &self.local.setup.slot_map;
                 for (key, version) in keys().zip(versions) {
                     let partition = atlas.partition_of_key(table, key);
                     self.state.watching.watch(table, key, partition, version);
                 }
                 Reply::new(&mut self.out, false).ok();
             }
-            None => self.out.append(&mut told),
+            None => self.out.append(&mut response),
         }
         self.write_out().await
     }
 }
 
-/// Forgets what a client watches, here and where the keys lie. If that is not heard there, the keys
-/// are forgotten with time.
-pub(super) fn forget_watched(state: &mut State, local: &Local) {
+/// Clears a client's watched keys, locally and at their partitions. If a request is lost, the
+/// partition expires the watch later.
+pub(super) fn forget_watched(state: &mut State, local: &WorkerState) {
     if state.watching.is_empty() {
         return;
     }
     for (partition, batch) in state.watching.clear(local.setup.hasher) {
         let (answer, _) = oneshot::channel();
-        let (replies, answer) = (Replies::default(), Answer::Session(answer));
-        local.book.execute(local.book.route(partition), Execute { batch, replies, answer });
+        let (replies, answer) = (Replies::default(), ReplyTo::Session(answer));
+        local.router.execute(local.router.route(partition), Execute { batch, replies, answer });
     }
 }
 
-/// Whether a command is queued between `MULTI` and `EXEC` rather than served at once.
+/// Returns whether a command is queued after `MULTI`, rather than executed at once.
 pub(super) fn waits_for_exec(spec: &Spec) -> bool {
-    let now = matches!(spec.run, Run::Control(_)) && !spec.run_is_unwatch();
-    !now && !spec.ends_all()
+    let now = matches!(spec.run, Run::Control(_)) && !spec.is_unwatch();
+    !now && !spec.is_quit_or_reset()
 }
 
-/// Queues a command, or says why not.
+/// Queues a command, or replies with an error and marks the transaction as aborted.
 pub(super) fn enqueue(
     spec: &'static Spec,
     argv: Argv<'_>,
     state: &mut State,
-    local: &Local,
+    local: &WorkerState,
     reply: &mut Reply<'_>,
 ) {
     let Some(queue) = &mut state.queue else { return };
@@ -184,7 +199,7 @@ pub(super) fn enqueue(
     let queued = if spec.flags & NO_MULTI != 0 {
         Err("ERR Command not allowed inside a transaction".to_owned())
     } else if node_query::grows_when_full(spec, argv, state.client.table, local) {
-        Err(refusal_text(&Refusal::Full))
+        Err(refusal_text(&Refusal::OutOfMemory))
     } else if keys.any(|length| length > key_max) {
         Err(format!("ERR key is longer than {key_max} bytes"))
     } else {
@@ -195,20 +210,20 @@ pub(super) fn enqueue(
     match queued {
         Ok(()) => reply.simple("QUEUED"),
         Err(error) => {
-            queue.spoil();
+            queue.mark_aborted();
             reply.error(&error);
         }
     }
 }
 
-/// Begins or ends the connection's transaction. Returns what has to wait for earlier replies; what
-/// is answered at once is answered.
+/// Handles `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`. Returns an action if the command must
+/// wait for earlier replies, and otherwise writes its reply.
 pub(super) fn control_transaction(
     control: Control,
     spec: &Spec,
     argv: Argv<'_>,
     state: &mut State,
-    local: &Local,
+    local: &WorkerState,
     reply: &mut Reply<'_>,
 ) -> Option<Next> {
     let place = place(&state.client, local);
@@ -231,11 +246,11 @@ pub(super) fn control_transaction(
         Control::Watch(_) if state.queue.is_some() => {
             reply.error("ERR WATCH inside MULTI is not allowed");
         }
-        Control::Watch(_) => match state.watching.lacks(argv, place.table) {
+        Control::Watch(_) => match state.watching.unwatched(argv, place.table) {
             Err(error) => reply.error(&error),
             Ok(argv_buf) if argv_buf.argv().len() == 1 => reply.ok(),
             Ok(argv_buf) => match plan::plan(spec, argv_buf.argv(), &place) {
-                Plan::Refused(error) => reply.error(&error),
+                Plan::Rejected(error) => reply.error(&error),
                 plan => return Some(Next::Watch(argv_buf, plan)),
             },
         },
@@ -249,10 +264,10 @@ pub(super) fn control_transaction(
             if queue.calls_scripts() {
                 return Some(Next::ScriptedExec(queue));
             }
-            match queue.plan(&state.client, &local.facts(), &state.watching, &place) {
-                // What it watches is forgotten once it is executed.
-                Exec::Work(work, script) => return Some(Next::Exec(work, script)),
-                Exec::Refused(error) => {
+            match queue.plan(&state.client, &local.stats(), &state.watching, &place) {
+                // The watched keys are cleared after execution.
+                Exec::Run(work, script) => return Some(Next::Exec(work, script)),
+                Exec::Rejected(error) => {
                     forget_watched(state, local);
                     reply.error(&error);
                 }
@@ -262,21 +277,21 @@ pub(super) fn control_transaction(
     None
 }
 
-/// Tells the client how its transaction ended.
-pub(super) fn conclude(
-    ended: Ended,
+/// Writes the reply for a transaction's result. `done` builds it on success.
+pub(super) fn write_result(
+    ended: TxnResult,
     reply: &mut Reply<'_>,
     done: impl FnOnce(Vec<Replies>, &mut Reply<'_>),
 ) {
     match ended {
-        Ended::Done(replies) => done(replies, reply),
-        Ended::Changed => reply.nil_array(),
-        Ended::Refused(refusal) => {
+        TxnResult::Done(replies) => done(replies, reply),
+        TxnResult::Changed => reply.nil_array(),
+        TxnResult::Refused(refusal) => {
             let mut out = Vec::new();
             Redis::refuse(&refusal, &mut out);
             reply.raw(&out);
         }
-        Ended::Unknown(_) => {
+        TxnResult::Unknown(_) => {
             let mut out = Vec::new();
             unknown(None, &mut out);
             reply.raw(&out);
@@ -284,15 +299,15 @@ pub(super) fn conclude(
     }
 }
 
-/// The same for `EXEC`.
-pub(super) fn conclude_exec(
-    ended: Ended,
+/// Writes the reply for the result of an `EXEC`. Memory and cost limits produce `EXECABORT`.
+pub(super) fn write_exec_result(
+    ended: TxnResult,
     reply: &mut Reply<'_>,
     done: impl FnOnce(Vec<Replies>, &mut Reply<'_>),
 ) {
-    if let Ended::Refused(refusal @ (Refusal::Full | Refusal::TooMuch)) = &ended {
+    if let TxnResult::Refused(refusal @ (Refusal::OutOfMemory | Refusal::CostLimit)) = &ended {
         let reason = refusal_text(refusal);
         return reply.error(&format!("EXECABORT Transaction discarded because of: {reason}"));
     }
-    conclude(ended, reply, done);
+    write_result(ended, reply, done);
 }

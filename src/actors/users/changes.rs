@@ -1,9 +1,10 @@
-//! Changes of the users, one at a time on a node: read the catalog, edit, and write if no other node came
-//! first. The client is answered once the change is obeyed everywhere.
+//! Changes to the users. A node runs one change at a time: it reads the catalog, applies the edit,
+//! and writes the result with a compare-and-swap. The client receives its reply once the change is
+//! in force on all nodes.
 
 use super::UserStore;
-use crate::actors::book::Book;
-use crate::actors::bucket::{Answer, Execute, Failure};
+use crate::actors::bucket::{Execute, Failure, ReplyTo};
+use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{AsyncContext, Context, Handler, Message};
 use quorate_acl::edit::UsersEdit;
@@ -11,8 +12,8 @@ use quorate_acl::lease::Rollout;
 use quorate_acl::users::{UserMap, Users};
 use quorate_base::error::Error;
 use quorate_base::ids::PartitionId;
-use quorate_batch::{Part, Replies};
-use quorate_commands::catalog::{CatalogAnswer, CatalogQuery};
+use quorate_batch::{OpResult, Replies};
+use quorate_commands::catalog::{CatalogQuery, CatalogReply};
 use quorate_config::Config;
 use quorate_wal::private;
 use std::collections::VecDeque;
@@ -21,11 +22,11 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-/// For how long a change tries the catalog, and then for how long it waits for the nodes.
-const PATIENCE: Duration = Duration::from_secs(6);
+/// The timeout for writing a change to the catalog, and again for its rollout to the nodes.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The rest before the catalog is asked again.
-const PAUSE: Duration = Duration::from_millis(25);
+/// The delay before a catalog request is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(25);
 
 const NOT_CHANGED: &str =
     "CLUSTERDOWN the partition that has the users does not answer: nothing was changed";
@@ -34,60 +35,61 @@ const IN_DOUBT: &str =
 const NOT_SPREAD: &str =
     "UNKNOWN the change of users is stored, but a majority of the nodes has not confirmed it";
 
-/// How many users a change has deleted, or the error for its client.
+/// The number of users that a change has deleted, or the error text for the client.
 type Outcome = Result<usize, String>;
 
-/// Change the users.
+/// Applies an edit to the users.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Change(pub UsersEdit, pub oneshot::Sender<Outcome>);
 
-/// Read the node's files again, and have only the users that they declare.
+/// Rereads the node's configuration files and replaces all users with the ones declared there.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Reload(pub oneshot::Sender<Outcome>);
 
-/// Write the users to the node's ACL file.
+/// Writes the users to the node's ACL file.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Save(pub oneshot::Sender<Outcome>);
 
-/// The changes of a node. A connection has one at a time.
+/// A node's pending changes. Each connection has at most one.
 #[derive(Default)]
 pub(super) struct Changes {
-    /// Each with its deadline.
+    /// The queued changes and their deadlines.
     waiting: VecDeque<(Change, Instant)>,
     is_busy: bool,
-    /// The catalog may come to have a change that no node knows of.
+    /// Whether a failed write may still reach the catalog without any node noticing.
     pub(super) is_in_doubt: bool,
-    spreading: Vec<Spreading>,
+    rollouts: Vec<PendingRollout>,
 }
 
-struct Spreading {
+struct PendingRollout {
     rollout: Rollout,
     deleted: usize,
     until: Instant,
     client: oneshot::Sender<Outcome>,
 }
 
-/// The catalog has not answered.
+/// A failed catalog request.
 pub(super) struct Unanswered {
     may_have_written: bool,
 }
 
-/// Asks the catalog's leader once, for the users that its answer has.
-pub(super) fn ask_catalog(
-    book: &Book,
+/// Sends one request to the catalog's leader, and returns the users in the reply, if any.
+pub(super) fn query_catalog(
+    router: &Router,
     catalog: PartitionId,
     query: CatalogQuery<'_>,
 ) -> impl Future<Output = Result<Option<Users>, Unanswered>> + use<> {
     let (answer, outcome) = oneshot::channel();
     // A write waits for its outcome like any other. After a timeout it could still be executed, and
     // undo a later change.
-    let limit = if matches!(query, CatalogQuery::PutUsers(..)) { Duration::MAX } else { PATIENCE };
+    let limit =
+        if matches!(query, CatalogQuery::PutUsers(..)) { Duration::MAX } else { CHANGE_TIMEOUT };
     let (batch, replies, answer) =
-        (query.batch(catalog), Replies::default(), Answer::Session(answer));
-    book.execute(book.route(catalog), Execute { batch, replies, answer });
+        (query.batch(catalog), Replies::default(), ReplyTo::Session(answer));
+    router.execute(router.route(catalog), Execute { batch, replies, answer });
     async move {
         let replies = match timeout(limit, outcome).await {
             Ok(Ok(Ok((_, replies)))) => replies,
@@ -96,10 +98,10 @@ pub(super) fn ask_catalog(
             }
             _ => return Err(Unanswered { may_have_written: true }),
         };
-        let Part::Answered(reply) = replies.part(0) else {
+        let OpResult::Answered(reply) = replies.result(0) else {
             return Err(Unanswered { may_have_written: false });
         };
-        let answer = CatalogAnswer::read(reply)
+        let answer = CatalogReply::read(reply)
             .ok_or(Unanswered { may_have_written: reply.starts_with(b"-UNKNOWN") })?;
         answer
             .content
@@ -108,12 +110,12 @@ pub(super) fn ask_catalog(
     }
 }
 
-/// One change on its way to the catalog.
+/// One change that is being written to the catalog.
 struct Attempt {
-    book: Arc<Book>,
+    router: Arc<Router>,
     catalog: PartitionId,
     until: Instant,
-    /// What was asked last may have been written by a try that was not answered.
+    /// Whether an unanswered attempt of the last request may have been applied.
     is_in_doubt: bool,
 }
 
@@ -124,16 +126,16 @@ impl Attempt {
         known: Arc<Users>,
         declared: Option<Arc<UserMap>>,
     ) -> Result<(Users, usize), String> {
-        let later = self.ask(CatalogQuery::Users(known.revision().number)).await?;
+        let later = self.query(CatalogQuery::Users(known.revision().number)).await?;
         let mut before = later.unwrap_or_else(|| Users::clone(&known));
         loop {
-            let (after, deleted) = edit.apply(&before, self.book.node, declared.as_deref())?;
+            let (after, deleted) = edit.apply(&before, self.router.node, declared.as_deref())?;
             let revision = after.revision();
             if revision == before.revision() {
                 return Ok((after, deleted));
             }
             before = self
-                .ask(CatalogQuery::PutUsers(revision.number, &after.text().0))
+                .query(CatalogQuery::PutUsers(revision.number, &after.text().0))
                 .await?
                 .ok_or(IN_DOUBT)?;
             if before.revision() == revision {
@@ -146,25 +148,27 @@ impl Attempt {
         }
     }
 
-    /// Asks until there is an answer. The same revision may be written twice without harm.
-    async fn ask(&mut self, query: CatalogQuery<'_>) -> Result<Option<Users>, &'static str> {
+    /// Retries a request until it succeeds or the deadline passes. Writing the same revision twice
+    /// is harmless.
+    async fn query(&mut self, query: CatalogQuery<'_>) -> Result<Option<Users>, &'static str> {
         self.is_in_doubt = false;
         while Instant::now() < self.until {
-            match ask_catalog(&self.book, self.catalog, query).await {
+            match query_catalog(&self.router, self.catalog, query).await {
                 Ok(users) => return Ok(users),
                 Err(unanswered) => {
                     self.is_in_doubt |=
                         unanswered.may_have_written && matches!(query, CatalogQuery::PutUsers(..));
                 }
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
         Err(if self.is_in_doubt { IN_DOUBT } else { NOT_CHANGED })
     }
 }
 
 impl UserStore {
-    /// Makes what the node declares a revision, if none has it yet.
+    /// Commits the users declared in this node's configuration, unless a revision already includes
+    /// them.
     pub(super) fn declare(&mut self, ctx: &mut Context<Self>) {
         if self.declared.is_some() && self.is_formed && !self.changes.is_busy && self.is_confirmed()
         {
@@ -173,28 +177,28 @@ impl UserStore {
     }
 
     fn begin_change(&mut self, ctx: &mut Context<Self>) {
-        let Some(book) = self.book.clone().filter(|_| !self.changes.is_busy) else { return };
+        let Some(router) = self.router.clone().filter(|_| !self.changes.is_busy) else { return };
         let Some((Change(edit, client), until)) = self.changes.waiting.pop_front() else { return };
         self.changes.is_busy = true;
-        let attempt = Attempt { book, catalog: self.config.catalog(), until, is_in_doubt: false };
+        let attempt = Attempt { router, catalog: self.config.catalog(), until, is_in_doubt: false };
         let committed = attempt.commit(edit, self.known.clone(), self.declared.clone());
         ctx.spawn(committed.into_actor(self).map(|committed, store, ctx| {
             store.changes.is_busy = false;
             match committed {
                 Ok((users, deleted)) => {
                     let (rollout, until) =
-                        (Rollout::new(users.revision()), Instant::now() + PATIENCE);
-                    store.changes.spreading.push(Spreading { rollout, deleted, until, client });
+                        (Rollout::new(users.revision()), Instant::now() + CHANGE_TIMEOUT);
+                    store.changes.rollouts.push(PendingRollout { rollout, deleted, until, client });
                     store.changes.is_in_doubt &= users.revision() <= store.known.revision();
                     if store.declared.take().is_some() {
-                        store.obeyed = store.known.clone();
+                        store.effective = store.known.clone();
                     }
                     store.adopt(Some(users), ctx);
                     store.acknowledge();
                 }
                 Err(error) => {
                     store.changes.is_in_doubt |= error == IN_DOUBT;
-                    // The client may have gone, here and below.
+                    // Here and below, the client may have disconnected.
                     let _ = client.send(Err(error));
                 }
             }
@@ -202,20 +206,20 @@ impl UserStore {
         }));
     }
 
-    /// Answers the clients whose changes are obeyed everywhere, or have waited for too long.
+    /// Replies to the clients whose changes are in force on all nodes, or have timed out.
     pub(super) fn acknowledge(&mut self) {
-        for mut change in std::mem::take(&mut self.changes.spreading) {
+        for mut change in std::mem::take(&mut self.changes.rollouts) {
             if self.lease.is_complete(&mut change.rollout, (self.clock)()) {
                 let _ = change.client.send(Ok(change.deleted));
             } else if Instant::now() >= change.until {
                 let _ = change.client.send(Err(NOT_SPREAD.into()));
             } else {
-                self.changes.spreading.push(change);
+                self.changes.rollouts.push(change);
             }
         }
     }
 
-    /// Makes the change that some work on files comes to.
+    /// Runs `work` on the file I/O thread, then applies the edit that it returns.
     fn change_after(
         &mut self,
         work: impl FnOnce() -> Result<UsersEdit, Error> + Send + 'static,
@@ -238,7 +242,7 @@ impl Handler<Change> for UserStore {
         if !self.is_formed {
             return drop(change.1.send(Err("LOADING the cluster is not formed yet".into())));
         }
-        self.changes.waiting.push_back((change, Instant::now() + PATIENCE));
+        self.changes.waiting.push_back((change, Instant::now() + CHANGE_TIMEOUT));
         self.begin_change(ctx);
     }
 }
@@ -251,7 +255,7 @@ impl Handler<Reload> for UserStore {
         let read =
             move || match file.map(|file| Config::load(&file)?.security.users()).transpose()? {
                 Some(users) if !users.is_empty() => Ok(UsersEdit::Load(users)),
-                // Loading nothing would open the cluster.
+                // Loading an empty set of users would leave the cluster open.
                 _ => Err(Error::Config(
                     "This node's configuration has no `users`, `requirepass` or `acl_file`".into(),
                 )),

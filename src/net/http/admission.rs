@@ -1,7 +1,8 @@
-//! Who makes a request. That is settled before its body is read; the health endpoints are public.
+//! Authentication of HTTP requests, which happens before the body is read. The health endpoints are
+//! exempt.
 
-use super::answer::Problem;
-use super::{Ask, Site};
+use super::response::HttpError;
+use super::{HttpState, NodeRequest};
 use crate::net::listen::SocketAddr;
 use axum::Extension;
 use axum::extract::{Request, State};
@@ -17,61 +18,64 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::oneshot;
 
-/// The other end of a connection.
+/// The client side of an HTTP connection.
 #[derive(Clone, Debug)]
 pub(super) struct Remote {
     pub(super) address: SocketAddr,
-    /// The common name of its certificate.
-    pub(super) certified: Option<String>,
-    /// Raised once a request is admitted. Until then the connection gives way to a new one.
+    /// The common name in the client's certificate.
+    pub(super) common_name: Option<String>,
+    /// Whether an admitted request is in progress. Otherwise the connection may be evicted to make
+    /// room for a new one.
     pub(super) is_busy: Arc<AtomicBool>,
-    /// Raised for good once it has shown who it is, or did not have to.
-    pub(super) is_known: Arc<AtomicBool>,
+    /// Whether any request on this connection has passed authentication, including on a node that
+    /// requires none. Never cleared.
+    pub(super) is_admitted: Arc<AtomicBool>,
 }
 
-/// What a request shows.
+/// The credentials presented with a request.
 #[derive(Debug)]
-pub enum Proof {
-    /// Nothing.
+pub enum ClientCredentials {
+    /// No credentials.
     None,
     /// A bearer token (RFC 6750).
     Token(PasswordHash),
     /// A user and a password (RFC 7617).
     Password(Vec<u8>, PasswordHash),
-    /// A certificate with this common name.
+    /// A client certificate with this common name.
     Certificate(String),
 }
 
-/// May this request go on?
+/// A request to the node to authenticate and authorise an HTTP request.
 #[derive(Debug)]
 pub struct Admit {
-    /// The client's end of its connection.
+    /// The client's address.
     pub address: SocketAddr,
-    /// What it shows.
-    pub proof: Proof,
-    /// Whether it is about keys, and not about the node.
+    /// The credentials that the client presented.
+    pub proof: ClientCredentials,
+    /// Whether the request accesses keys, as opposed to node status or metrics.
     pub is_for_keys: bool,
-    /// Who it is, or an error as a command would have it.
+    /// The channel for the result: the caller's identity, or the text of a RESP error.
     pub reply: oneshot::Sender<Result<Caller, String>>,
 }
 
-/// Who has made a request that is admitted.
+/// The identity behind an admitted request.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// The client's end of its connection.
+    /// The client's address.
     pub address: SocketAddr,
-    /// The user whose rules hold. None for the token, which may do all that HTTP offers.
+    /// The user whose ACL rules apply. `None` for the bearer token, which grants access to the
+    /// whole HTTP API.
     pub user: Option<Arc<[u8]>>,
-    /// Whether it took a secret or a certificate to get in.
-    pub is_proven: bool,
+    /// Whether the caller authenticated with a secret or a certificate.
+    pub is_authenticated: bool,
 }
 
 pub(super) async fn admit(
-    State(site): State<Site>,
-    Extension(Remote { address, certified, is_busy, is_known }): Extension<Remote>,
+    State(site): State<HttpState>,
+    Extension(Remote { address, common_name, is_busy, is_admitted }): Extension<Remote>,
     mut request: Request,
     next: Next,
-) -> Result<Response, Problem> {
+) -> Result<Response, HttpError> {
     let path = request.uri().path();
     if super::health::is_endpoint(path) {
         is_busy.store(true, Ordering::Relaxed);
@@ -79,39 +83,43 @@ pub(super) async fn admit(
     }
     let is_for_keys = matches!(path, "/get" | "/put") || path.starts_with("/tables/");
     let proof = authorization(request.headers())
-        .or(certified.map(Proof::Certificate))
-        .unwrap_or(Proof::None);
-    let silent = || Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the node does not answer");
+        .or(common_name.map(ClientCredentials::Certificate))
+        .unwrap_or(ClientCredentials::None);
+    let silent = || HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "the node does not answer");
     let (reply, replied) = oneshot::channel();
-    site.asks
-        .send(Ask::Admit(Admit { address, proof, is_for_keys, reply }))
+    site.node_requests
+        .send(NodeRequest::Admit(Admit { address, proof, is_for_keys, reply }))
         .await
         .map_err(|_| silent())?;
-    let caller = replied.await.map_err(|_| silent())?.map_err(Problem::of_command)?;
-    if is_for_keys && !caller.is_proven && is_rebound(request.headers(), &site.catalog.host) {
-        return Err(Problem::new(
+    let caller = replied.await.map_err(|_| silent())?.map_err(HttpError::from_command_error)?;
+    if is_for_keys
+        && !caller.is_authenticated
+        && is_dns_rebinding(request.headers(), &site.catalog.host)
+    {
+        return Err(HttpError::new(
             StatusCode::FORBIDDEN,
             "a browser has to ask for this node by its own name",
         ));
     }
     is_busy.store(true, Ordering::Relaxed);
-    is_known.store(true, Ordering::Relaxed);
+    is_admitted.store(true, Ordering::Relaxed);
     request.extensions_mut().insert(caller);
     Ok(next.run(request).await)
 }
 
-fn authorization(headers: &HeaderMap) -> Option<Proof> {
+fn authorization(headers: &HeaderMap) -> Option<ClientCredentials> {
     let (scheme, value) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {
-        return Some(Proof::Token(PasswordHash::of(value.trim().as_bytes())));
+        return Some(ClientCredentials::Token(PasswordHash::of(value.trim().as_bytes())));
     }
     let pair =
         STANDARD.decode(value.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
     let colon = memchr::memchr(b':', &pair)?;
-    Some(Proof::Password(pair[..colon].to_vec(), PasswordHash::of(&pair[colon + 1..])))
+    Some(ClientCredentials::Password(pair[..colon].to_vec(), PasswordHash::of(&pair[colon + 1..])))
 }
 
-/// No page can take both of these marks away.
+/// Returns whether the request comes from a browser. A web page cannot remove both of these
+/// headers.
 fn is_browser(headers: &HeaderMap) -> bool {
     headers.contains_key(header::ACCEPT_LANGUAGE)
         || headers
@@ -119,9 +127,10 @@ fn is_browser(headers: &HeaderMap) -> bool {
             .is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"))
 }
 
-/// Whether a browser asks by a foreign name. A site can point its own name at this node (DNS rebinding), and
-/// the browser then takes the node for a part of that site.
-fn is_rebound(headers: &HeaderMap, own: &str) -> bool {
+/// Returns whether a browser addressed this node by an unexpected host name. In a DNS rebinding
+/// attack, a site points its own name at this node, so that the browser treats the node as part of
+/// that site.
+fn is_dns_rebinding(headers: &HeaderMap, own: &str) -> bool {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let is_own = |host: &str| {
         host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()

@@ -9,7 +9,7 @@
 //! `/livez` and `/readyz` follow etcd and Kubernetes: `?verbose` lists each check, `?exclude=NAME`
 //! skips one, and `/readyz/NAME` runs only one.
 
-use super::{Ask, Asks, answer, unavailable};
+use super::{NodeRequest, NodeRequests, query_node, unavailable};
 use axum::Json;
 use axum::extract::{Path, Query};
 use axum::http::StatusCode;
@@ -38,7 +38,7 @@ pub struct Unserved {
     pub partition: u16,
     /// The tables that have keys in it.
     pub tables: Vec<u8>,
-    /// What is missing, in words.
+    /// A human-readable reason.
     pub why: String,
 }
 
@@ -77,16 +77,24 @@ pub(super) fn is_endpoint(path: &str) -> bool {
 
 type Parameters = Query<Vec<(String, String)>>;
 
-pub(super) async fn livez(asks: Asks, only: Option<Path<String>>, query: Parameters) -> Response {
+pub(super) async fn livez(
+    asks: NodeRequests,
+    only: Option<Path<String>>,
+    query: Parameters,
+) -> Response {
     probe(LIVENESS, &asks, only, query).await
 }
 
-pub(super) async fn readyz(asks: Asks, only: Option<Path<String>>, query: Parameters) -> Response {
+pub(super) async fn readyz(
+    asks: NodeRequests,
+    only: Option<Path<String>>,
+    query: Parameters,
+) -> Response {
     probe(READINESS, &asks, only, query).await
 }
 
-pub(super) async fn summary(asks: Asks) -> Response {
-    let Some(health) = answer(&asks, Ask::Health).await else { return unavailable() };
+pub(super) async fn summary(asks: NodeRequests) -> Response {
+    let Some(health) = query_node(&asks, NodeRequest::Health).await else { return unavailable() };
     let mut body = json!({ "status": health.status() });
     if let Some(nodes) = &health.waiting_for {
         body["for"] = json!(nodes);
@@ -101,7 +109,7 @@ pub(super) async fn summary(asks: Asks) -> Response {
 /// Runs the selected checks, and formats the result as etcd does.
 async fn probe(
     checks: &'static [Check],
-    asks: &Asks,
+    asks: &NodeRequests,
     only: Option<Path<String>>,
     Query(query): Parameters,
 ) -> Response {
@@ -110,7 +118,7 @@ async fn probe(
         let error = json!({ "error": "no such check: ?verbose on the parent path lists them" });
         return (StatusCode::NOT_FOUND, Json(error)).into_response();
     }
-    let health = answer(asks, Ask::Health).await;
+    let health = query_node(asks, NodeRequest::Health).await;
     let is_excluded =
         |name: &str| query.iter().any(|(key, value)| key == "exclude" && value == name);
     let (mut report, mut has_failed) = (String::new(), false);

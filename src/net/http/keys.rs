@@ -1,12 +1,14 @@
-//! Keys over HTTP: each request becomes one command, and its reply a response.
+//! Key access over HTTP. Each request is translated to one command, and the command's reply to a
+//! response.
 //!
-//! What a client may do is what the command allows. Where a key may hold several values, `GET` answers all of
-//! them, and a context that says so; a write that gives the context back replaces exactly those.
+//! The client needs the same permissions as for that command. In a table that keeps siblings, `GET`
+//! returns all of a key's values with their causal context. A write that sends the context back
+//! replaces exactly these values.
 
-use super::answer::{self, Problem};
-use super::held::Held;
+use super::budget::BodyReservation;
 use super::percent::{decode, parameters};
-use super::{Ask, Caller, Site};
+use super::response::{self, HttpError};
+use super::{Caller, HttpState, NodeRequest};
 use axum::Extension;
 use axum::body::{Body, HttpBody};
 use axum::extract::State;
@@ -18,44 +20,46 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-/// Says what a client has seen of a key.
+/// The header that carries a key's causal context, which identifies the versions that the client
+/// has seen.
 pub(super) const CONTEXT: &str = "quorate-context";
 
-/// How long a body may take to begin, and for how many of its bytes it gets another second.
-const BODY_MAX: Duration = Duration::from_secs(10);
+/// The base timeout for reading a body. It grows by one second for every `BYTES_PER_SECOND` bytes
+/// received.
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND: usize = 64 << 10;
 
-/// A command that a client gives over HTTP.
+/// A command issued over HTTP.
 #[derive(Debug)]
 pub struct Command {
-    /// Who gives it.
+    /// The client that issued the command.
     pub client: Caller,
-    /// The table it is about.
+    /// The table to run the command in.
     pub table: TableIndex,
-    /// Its name and its arguments.
-    pub words: Vec<Vec<u8>>,
-    /// Where its reply goes, in RESP2.
+    /// The command name and arguments.
+    pub args: Vec<Vec<u8>>,
+    /// The channel for the RESP2-encoded reply.
     pub reply: oneshot::Sender<Vec<u8>>,
 }
 
-/// What the HTTP interface knows of the tables.
+/// The table metadata and limits that the HTTP API needs.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
-    /// The name of the node that has them.
+    /// This node's host name.
     pub host: String,
-    /// All tables, by index: the name, if there is one, and whether a key may hold several values.
+    /// For each table index, the table's optional name and whether its keys may have siblings.
     pub tables: Vec<(Option<String>, bool)>,
-    /// The table of `/get` and `/put`.
-    pub chosen: TableIndex,
-    /// The longest value.
+    /// The table that `/get` and `/put` use.
+    pub default_table: TableIndex,
+    /// The maximum size of a value, in bytes.
     pub value_bytes_max: usize,
-    /// Bytes of values that may be on their way to and from clients.
+    /// The maximum total size of buffered request and response bodies, in bytes.
     pub held_bytes_max: usize,
 }
 
 impl Catalog {
-    /// The table of this name or number.
-    fn find(&self, name: &str) -> Result<TableIndex, Problem> {
+    /// Looks up a table by name or number.
+    fn find(&self, name: &str) -> Result<TableIndex, HttpError> {
         let named = self.tables.iter().position(|(known, _)| known.as_deref() == Some(name));
         let is_number = name.bytes().all(|byte| byte.is_ascii_digit());
         let index = named.or_else(|| name.parse().ok().filter(|_| is_number));
@@ -64,7 +68,7 @@ impl Catalog {
             let names = self.tables.iter().filter_map(|(name, _)| name.as_deref());
             let names: String = names.map(|name| format!(", {name}")).collect();
             let text = format!("there is no table {name:?}: they are 0 to 15{names}");
-            Problem::new(StatusCode::NOT_FOUND, text)
+            HttpError::new(StatusCode::NOT_FOUND, text)
         })
     }
 
@@ -75,131 +79,136 @@ impl Catalog {
 
 type Client = Extension<Caller>;
 
-/// `GET /tables/{table}/keys/{key}`
+/// Handles `GET /tables/{table}/keys/{key}`.
 pub(super) async fn get(
-    State(site): State<Site>,
+    State(site): State<HttpState>,
     client: Client,
     uri: Uri,
     headers: HeaderMap,
-) -> Result<Response, Problem> {
+) -> Result<Response, HttpError> {
     let (table, key) = target(&uri, &site)?;
     let [read] = read_query(&uri, ["read"])?;
     if site.catalog.has_siblings(table) {
-        let words = with_copies(vec![b"V.GET".to_vec(), key], b"READ", read);
-        return answer::siblings(run(&site, client, table, words).await?, &headers, &site.held);
+        let args = with_quorum(vec![b"V.GET".to_vec(), key], b"READ", read);
+        return response::siblings(run(&site, client, table, args).await?, &headers, &site.held);
     }
     if read.is_some() {
-        return Err(one_value(table, "read"));
+        return Err(siblings_unsupported(table, "read"));
     }
     let reply = run(&site, client, table, vec![b"GET".to_vec(), key]).await?;
-    answer::value(reply, "application/octet-stream", &site.held)
+    response::value(reply, "application/octet-stream", &site.held)
 }
 
-/// `PUT /tables/{table}/keys/{key}`
+/// Handles `PUT /tables/{table}/keys/{key}`.
 pub(super) async fn put(
-    State(site): State<Site>,
+    State(site): State<HttpState>,
     client: Client,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
-) -> Result<StatusCode, Problem> {
+) -> Result<StatusCode, HttpError> {
     let (table, key) = target(&uri, &site)?;
     let [ttl, write] = read_query(&uri, ["ttl", "write"])?;
     let seen = seen(&headers, &write, table, &site)?;
     if seen.is_some() && ttl.is_some() {
-        return Err(Problem::bad("a value that replaces what a context has seen has no ttl"));
+        return Err(HttpError::bad_request(
+            "a value that replaces what a context has seen has no ttl",
+        ));
     }
     let mut held = site.held.begin();
     let value = read(body, site.catalog.value_bytes_max, &mut held).await?;
-    let words = match (seen, ttl) {
-        (Some(seen), _) => with_copies(vec![b"V.SET".to_vec(), key, seen, value], b"WRITE", write),
+    let args = match (seen, ttl) {
+        (Some(seen), _) => with_quorum(vec![b"V.SET".to_vec(), key, seen, value], b"WRITE", write),
         (None, Some(ttl)) => vec![b"SETEX".to_vec(), key, ttl, value],
         (None, None) => vec![b"SET".to_vec(), key, value],
     };
-    run(&site, client, table, words).await?;
+    run(&site, client, table, args).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `DELETE /tables/{table}/keys/{key}`
+/// Handles `DELETE /tables/{table}/keys/{key}`.
 pub(super) async fn delete(
-    State(site): State<Site>,
+    State(site): State<HttpState>,
     client: Client,
     uri: Uri,
     headers: HeaderMap,
-) -> Result<StatusCode, Problem> {
+) -> Result<StatusCode, HttpError> {
     let (table, key) = target(&uri, &site)?;
     let [write] = read_query(&uri, ["write"])?;
-    let words = match seen(&headers, &write, table, &site)? {
-        Some(seen) => with_copies(vec![b"V.DEL".to_vec(), key, seen], b"WRITE", write),
+    let args = match seen(&headers, &write, table, &site)? {
+        Some(seen) => with_quorum(vec![b"V.DEL".to_vec(), key, seen], b"WRITE", write),
         None => vec![b"DEL".to_vec(), key],
     };
-    run(&site, client, table, words).await?;
+    run(&site, client, table, args).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `/get?key=K`
-pub(super) async fn get_chosen(
-    State(site): State<Site>,
+/// Handles `/get?key=K`.
+pub(super) async fn get_default(
+    State(site): State<HttpState>,
     client: Client,
     uri: Uri,
-) -> Result<Response, Problem> {
+) -> Result<Response, HttpError> {
     let [key] = read_query(&uri, ["key"])?;
-    let key = key.ok_or_else(|| Problem::bad("give the key: /get?key=K"))?;
-    let reply = run(&site, client, site.catalog.chosen, vec![b"GET".to_vec(), key]).await?;
-    answer::value(reply, "text/plain; charset=utf-8", &site.held)
+    let key = key.ok_or_else(|| HttpError::bad_request("give the key: /get?key=K"))?;
+    let reply = run(&site, client, site.catalog.default_table, vec![b"GET".to_vec(), key]).await?;
+    response::value(reply, "text/plain; charset=utf-8", &site.held)
 }
 
-/// `/put?key=K&value=V`, or a form with the same.
-pub(super) async fn put_chosen(
-    State(site): State<Site>,
+/// Handles `/put?key=K&value=V`. The parameters may also be sent as a form.
+pub(super) async fn put_default(
+    State(site): State<HttpState>,
     client: Client,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, Problem> {
-    check_page(&headers)?;
+) -> Result<Response, HttpError> {
+    reject_cross_site(&headers)?;
     let value_max = site.catalog.value_bytes_max;
-    // A byte may take three in a form.
+    // Percent-encoding can triple the size of a value.
     let (form_max, mut held) = (value_max.saturating_mul(3), site.held.begin());
     let form = read(body, form_max, &mut held).await?;
-    let form = String::from_utf8(form).map_err(|_| Problem::bad("the body is no form"))?;
+    let form =
+        String::from_utf8(form).map_err(|_| HttpError::bad_request("the body is no form"))?;
     let query = [uri.query().unwrap_or_default(), &form].join("&");
     drop(form);
-    let [key, value] = parameters(&query, ["key", "value"]).map_err(Problem::bad)?;
+    let [key, value] = parameters(&query, ["key", "value"]).map_err(HttpError::bad_request)?;
     let (Some(key), Some(value)) = (key, value) else {
-        return Err(Problem::bad("give the key and the value: /put?key=K&value=V"));
+        return Err(HttpError::bad_request("give the key and the value: /put?key=K&value=V"));
     };
     if value.len() > value_max {
         return Err(too_long(value_max));
     }
-    run(&site, client, site.catalog.chosen, vec![b"SET".to_vec(), key, value]).await?;
+    run(&site, client, site.catalog.default_table, vec![b"SET".to_vec(), key, value]).await?;
     Ok("OK".into_response())
 }
 
-/// Refuses what a page of another site has the browser of its reader write. Before a `PUT` or a `DELETE`
-/// browsers ask, and are refused; a link, an image or a form is not asked about.
-fn check_page(headers: &HeaderMap) -> Result<(), Problem> {
+/// Rejects cross-site writes (CSRF). Browsers send a CORS preflight before `PUT` and `DELETE`,
+/// which this server refuses. Links, images and forms have no preflight, so they need this check.
+fn reject_cross_site(headers: &HeaderMap) -> Result<(), HttpError> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let hides_page = text("user-agent").is_some_and(|agent| agent.starts_with("Mozilla/"));
     let is_foreign = match text("sec-fetch-site") {
         Some(site) => !matches!(site, "same-origin" | "none"),
-        // Browsers send that to safe addresses only, and a page can hide that it is the referrer.
+        // Browsers send `Sec-Fetch-HttpState` only to secure origins, and a page can suppress the
+        // referrer. A browser request without any origin therefore counts as cross-site.
         None => text("origin").or(text("referer")).map_or(hides_page, |page| {
             let host = page.split("://").nth(1).and_then(|rest| rest.split('/').next());
             host.is_none() || host != text("host")
         }),
     };
     match is_foreign {
-        true => Err(Problem::new(StatusCode::FORBIDDEN, "a page of another site may not write")),
+        true => Err(HttpError::new(StatusCode::FORBIDDEN, "a page of another site may not write")),
         false => Ok(()),
     }
 }
 
-/// The table and the key of `/tables/{table}/keys/{key}`, which the router has found to be of that form.
-fn target(uri: &Uri, site: &Site) -> Result<(TableIndex, Vec<u8>), Problem> {
+/// Extracts the table and key from a path that the router has matched against
+/// `/tables/{table}/keys/{key}`.
+fn target(uri: &Uri, site: &HttpState) -> Result<(TableIndex, Vec<u8>), HttpError> {
     let mut parts = uri.path().split('/').skip(2).step_by(2);
     let mut next = || parts.next().and_then(decode);
-    let wrong = || Problem::bad("a % in the path is written as %25");
+    let wrong = || HttpError::bad_request("a % in the path is written as %25");
     let (table, key) = (next().ok_or_else(wrong)?, next().ok_or_else(wrong)?);
     Ok((site.catalog.find(&String::from_utf8_lossy(&table))?, key))
 }
@@ -207,59 +216,66 @@ fn target(uri: &Uri, site: &Site) -> Result<(TableIndex, Vec<u8>), Problem> {
 fn read_query<const N: usize>(
     uri: &Uri,
     known: [&str; N],
-) -> Result<[Option<Vec<u8>>; N], Problem> {
-    parameters(uri.query().unwrap_or_default(), known).map_err(Problem::bad)
+) -> Result<[Option<Vec<u8>>; N], HttpError> {
+    parameters(uri.query().unwrap_or_default(), known).map_err(HttpError::bad_request)
 }
 
-/// The context that a writing client gives, if it does. Only then can it say how many copies to `write`.
+/// Returns the causal context sent with a write, if any. The `write` parameter, which sets the
+/// write quorum, is only valid with a context.
 fn seen(
     headers: &HeaderMap,
     write: &Option<Vec<u8>>,
     table: TableIndex,
-    site: &Site,
-) -> Result<Option<Vec<u8>>, Problem> {
+    site: &HttpState,
+) -> Result<Option<Vec<u8>>, HttpError> {
     match headers.get(CONTEXT) {
-        Some(_) if !site.catalog.has_siblings(table) => Err(one_value(table, CONTEXT)),
+        Some(_) if !site.catalog.has_siblings(table) => Err(siblings_unsupported(table, CONTEXT)),
         Some(context) => Ok(Some(context.as_bytes().to_vec())),
-        None if write.is_some() => {
-            Err(Problem::bad(format!("write goes with {CONTEXT}: see `write` in cluster.yaml")))
-        }
+        None if write.is_some() => Err(HttpError::bad_request(format!(
+            "write goes with {CONTEXT}: see `write` in cluster.yaml"
+        ))),
         None => Ok(None),
     }
 }
 
-/// A request says what only a table has whose keys may hold several values.
-fn one_value(table: TableIndex, what: &str) -> Problem {
-    Problem::bad(format!("table {table} keeps one value a key: leave {what} out"))
+/// Returns the error for using `what`, an option that requires siblings, on a table with one value
+/// per key.
+fn siblings_unsupported(table: TableIndex, what: &str) -> HttpError {
+    HttpError::bad_request(format!("table {table} keeps one value a key: leave {what} out"))
 }
 
-/// A command that may say how many copies it reaches.
-fn with_copies(mut words: Vec<Vec<u8>>, word: &[u8], copies: Option<Vec<u8>>) -> Vec<Vec<u8>> {
+/// Appends a quorum option such as `READ 2` to a command, if `copies` is given.
+fn with_quorum(mut args: Vec<Vec<u8>>, word: &[u8], copies: Option<Vec<u8>>) -> Vec<Vec<u8>> {
     if let Some(copies) = copies {
-        words.extend([word.to_vec(), copies]);
+        args.extend([word.to_vec(), copies]);
     }
-    words
+    args
 }
 
-fn too_long(bytes_max: usize) -> Problem {
+fn too_long(bytes_max: usize) -> HttpError {
     let text = format!("the value is longer than {bytes_max} bytes (limits.value)");
-    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, text)
+    HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, text)
 }
 
-/// Reads a body. One that is too long is refused before it is read, if it says so, and else as soon as it is.
-async fn read(body: Body, bytes_max: usize, held: &mut Held) -> Result<Vec<u8>, Problem> {
+/// Reads a body of at most `bytes_max` bytes. A longer body is rejected before reading if it
+/// declares its length, and otherwise as soon as it exceeds the limit.
+async fn read(
+    body: Body,
+    bytes_max: usize,
+    held: &mut BodyReservation,
+) -> Result<Vec<u8>, HttpError> {
     if body.size_hint().lower() > bytes_max as u64 {
         return Err(too_long(bytes_max));
     }
     let begun = Instant::now();
     let (mut value, mut pieces) = (Vec::new(), body.into_data_stream());
     loop {
-        let patience = BODY_MAX + Duration::from_secs((value.len() / BYTES_PER_SECOND) as u64);
-        let slow = |_| Problem::new(StatusCode::REQUEST_TIMEOUT, "the value comes too slowly");
-        let Some(piece) = timeout_at(begun + patience, pieces.next()).await.map_err(slow)? else {
+        let timeout = BODY_TIMEOUT + Duration::from_secs((value.len() / BYTES_PER_SECOND) as u64);
+        let slow = |_| HttpError::new(StatusCode::REQUEST_TIMEOUT, "the value comes too slowly");
+        let Some(piece) = timeout_at(begun + timeout, pieces.next()).await.map_err(slow)? else {
             return Ok(value);
         };
-        let piece = piece.map_err(|_| Problem::bad("the value is cut short"))?;
+        let piece = piece.map_err(|_| HttpError::bad_request("the value is cut short"))?;
         if piece.len() > bytes_max - value.len() {
             return Err(too_long(bytes_max));
         }
@@ -268,22 +284,22 @@ async fn read(body: Body, bytes_max: usize, held: &mut Held) -> Result<Vec<u8>, 
     }
 }
 
-/// Has a command executed. Returns its reply, unless that is an error.
+/// Executes a command and returns its reply. A RESP error becomes an HTTP error.
 async fn run(
-    site: &Site,
+    site: &HttpState,
     Extension(client): Client,
     table: TableIndex,
-    words: Vec<Vec<u8>>,
-) -> Result<answer::Value, Problem> {
-    let silent = || Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the node does not answer");
-    let is_read = words.first().is_some_and(|name| name.ends_with(b"GET"));
+    args: Vec<Vec<u8>>,
+) -> Result<response::Value, HttpError> {
+    let silent = || HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "the node does not answer");
+    let is_read = args.first().is_some_and(|name| name.ends_with(b"GET"));
     let (reply, replied) = oneshot::channel();
-    let command = Command { client, table, words, reply };
-    site.asks.send(Ask::Command(command)).await.map_err(|_| silent())?;
+    let command = Command { client, table, args, reply };
+    site.node_requests.send(NodeRequest::Command(command)).await.map_err(|_| silent())?;
     match replied.await {
-        Ok(reply) => answer::parse(&reply),
+        Ok(reply) => response::parse(&reply),
         Err(_) if is_read => Err(silent()),
-        Err(_) => Err(Problem::of_command(
+        Err(_) => Err(HttpError::from_command_error(
             "UNKNOWN the node is stopping with the write under way: it may have been applied"
                 .to_owned(),
         )),

@@ -1,9 +1,10 @@
-//! Keys and values in paths and queries: bytes, of which any may be written as `%2F`.
+//! Percent-decoding of keys and values in paths and query strings.
 //!
-//! Crates for URLs make text of them, and pass over what is no encoding. A key is whatever bytes it is, and
-//! one that is misspelt is another key.
+//! URL crates decode to text and tolerate invalid escapes. Keys are arbitrary bytes, and a mistyped
+//! escape would silently name a different key, so this module decodes to bytes and rejects invalid
+//! escapes.
 
-/// The bytes that a part of a path stands for; none if a `%` in it has no two digits behind it.
+/// Decodes a path segment. Returns `None` if a `%` is not followed by two hexadecimal digits.
 pub(super) fn decode(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
@@ -20,8 +21,9 @@ fn digit(byte: u8) -> Option<u8> {
     char::from(byte).to_digit(16).map(|digit| digit as u8)
 }
 
-/// The values of a query's parameters, which are these at most; the text says what is wrong with it.
-/// As forms have it, a `+` is a space.
+/// Parses a query string and returns the values of the `known` parameters, in order. As in HTML
+/// forms, `+` means a space. Fails with a message if a parameter is unknown, repeated or badly
+/// encoded.
 pub(super) fn parameters<const N: usize>(
     query: &str,
     known: [&str; N],
@@ -49,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_byte_can_be_written() {
+    fn every_byte_can_be_decoded() {
         let every: Vec<u8> = (0..=255).collect();
         let encoded: String = every.iter().map(|byte| format!("%{byte:02x}")).collect();
         assert_eq!(decode(&encoded), Some(every));
@@ -60,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn parameters_are_known_and_come_once() {
+    fn unknown_and_repeated_parameters_are_rejected() {
         let read = |query| parameters(query, ["key", "value"]);
         let some = |text: &str| Some(text.as_bytes().to_vec());
         assert_eq!(read(""), Ok([None, None]));

@@ -1,4 +1,5 @@
-//! A connection whose client has to go on reading: what it was answered lies in memory until then.
+//! A write timeout for HTTP connections. Responses stay in memory until the client reads them, so a
+//! client that stops reading is disconnected.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -9,47 +10,51 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
-/// A stream that fails once its other side has taken nothing for too long.
-pub(super) struct Unread<S> {
+/// A stream whose writes fail once they have been blocked for too long.
+pub(super) struct WriteTimeoutStream<S> {
     stream: S,
-    patience: Duration,
-    /// Runs while the other side takes nothing.
-    late: Option<Pin<Box<Sleep>>>,
-    /// Whether it does.
-    is_behind: Arc<AtomicBool>,
+    timeout: Duration,
+    /// The timer that runs while a write is blocked.
+    timer: Option<Pin<Box<Sleep>>>,
+    /// Whether a write is currently blocked.
+    is_write_blocked: Arc<AtomicBool>,
 }
 
-impl<S: AsyncWrite + Unpin> Unread<S> {
-    pub(super) fn new(stream: S, patience: Duration, is_behind: Arc<AtomicBool>) -> Unread<S> {
-        Unread { stream, patience, late: None, is_behind }
+impl<S: AsyncWrite + Unpin> WriteTimeoutStream<S> {
+    pub(super) fn new(
+        stream: S,
+        timeout: Duration,
+        is_write_blocked: Arc<AtomicBool>,
+    ) -> WriteTimeoutStream<S> {
+        WriteTimeoutStream { stream, timeout, timer: None, is_write_blocked }
     }
 
-    /// Writes, unless the other side is late.
-    fn poll_written<T>(
+    /// Polls `write`, and fails if it has been blocked for longer than the timeout.
+    fn poll_with_timeout<T>(
         &mut self,
         context: &mut Context<'_>,
         write: impl FnOnce(Pin<&mut S>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         if let Poll::Ready(written) = write(Pin::new(&mut self.stream), context) {
-            if self.late.take().is_some() {
-                self.is_behind.store(false, Ordering::Relaxed);
+            if self.timer.take().is_some() {
+                self.is_write_blocked.store(false, Ordering::Relaxed);
             }
             return Poll::Ready(written);
         }
-        self.is_behind.store(true, Ordering::Relaxed);
-        let late = self.late.get_or_insert_with(|| Box::pin(sleep(self.patience)));
+        self.is_write_blocked.store(true, Ordering::Relaxed);
+        let late = self.timer.get_or_insert_with(|| Box::pin(sleep(self.timeout)));
         ready!(late.as_mut().poll(context));
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not read")))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Unread<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.poll_written(context, |stream, context| stream.poll_write(context, bytes))
+        self.poll_with_timeout(context, |stream, context| stream.poll_write(context, bytes))
     }
 
     fn poll_write_vectored(
@@ -57,7 +62,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Unread<S> {
         context: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.poll_written(context, |stream, context| stream.poll_write_vectored(context, pieces))
+        self.poll_with_timeout(context, |stream, context| {
+            stream.poll_write_vectored(context, pieces)
+        })
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -65,15 +72,15 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Unread<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_written(context, AsyncWrite::poll_flush)
+        self.poll_with_timeout(context, AsyncWrite::poll_flush)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_written(context, AsyncWrite::poll_shutdown)
+        self.poll_with_timeout(context, AsyncWrite::poll_shutdown)
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Unread<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -89,14 +96,15 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
     #[test]
-    fn a_client_that_does_not_read_is_given_up() {
+    fn write_times_out_when_client_does_not_read() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.expect("a runtime").block_on(async {
             let (near, mut far) = duplex(16);
-            let is_behind = Arc::new(AtomicBool::new(false));
-            let mut near = Unread::new(near, Duration::from_millis(100), is_behind.clone());
+            let is_write_blocked = Arc::new(AtomicBool::new(false));
+            let mut near =
+                WriteTimeoutStream::new(near, Duration::from_millis(100), is_write_blocked.clone());
             near.write_all(&[0; 16]).await.expect("there is room");
-            // One that pauses is waited for.
+            // A pause shorter than the timeout is tolerated.
             let mut taken = [0; 16];
             let late = async {
                 sleep(Duration::from_millis(20)).await;
@@ -105,10 +113,10 @@ mod tests {
             let (written, read) = tokio::join!(near.write_all(&[1; 16]), late);
             written.expect("it has read");
             read.expect("it was written");
-            assert!(!is_behind.load(Ordering::Relaxed));
+            assert!(!is_write_blocked.load(Ordering::Relaxed));
             let error = near.write_all(&[2; 16]).await.expect_err("nobody reads");
             assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-            assert!(is_behind.load(Ordering::Relaxed));
+            assert!(is_write_blocked.load(Ordering::Relaxed));
         });
     }
 }

@@ -1,34 +1,34 @@
 use super::*;
 use proptest::prelude::*;
 
-/// A command as its client sees it.
+/// A command as the client sent it.
 #[derive(Clone, Debug)]
-struct Said {
+struct ModelCommand {
     lane: Option<u16>,
-    /// None if it goes alone.
+    /// The command's keys, or `None` if the command is exclusive.
     keys: Option<Vec<u64>>,
 }
 
-fn overlap(one: &Said, other: &Said) -> bool {
+fn overlap(one: &ModelCommand, other: &ModelCommand) -> bool {
     let (Some(one), Some(other)) = (&one.keys, &other.keys) else { return true };
     one.iter().any(|key| other.contains(key))
 }
 
-fn push(pipeline: &mut Pipeline, said: &Said) -> u32 {
+fn push(pipeline: &mut Pipeline, said: &ModelCommand) -> u32 {
     match &said.keys {
         Some(keys) => pipeline.push(said.lane, keys.iter().copied()),
-        None => pipeline.push_alone(said.lane),
+        None => pipeline.push_exclusive(said.lane),
     }
 }
 
-fn said() -> impl Strategy<Value = Said> {
+fn said() -> impl Strategy<Value = ModelCommand> {
     let keys = prop::collection::vec(0..6u64, 0..4);
     let keys = prop_oneof![9 => keys.prop_map(Some), 1 => Just(None)];
-    (prop::option::of(0..2u16), keys).prop_map(|(lane, keys)| Said { lane, keys })
+    (prop::option::of(0..2u16), keys).prop_map(|(lane, keys)| ModelCommand { lane, keys })
 }
 
-/// Whether a command may start while an earlier one has got so far.
-fn lets_through(earlier: &Said, later: &Said, progress: CommandProgress) -> bool {
+/// Returns whether `later` may start while `earlier` is in state `progress`.
+fn lets_through(earlier: &ModelCommand, later: &ModelCommand, progress: CommandProgress) -> bool {
     match progress {
         CommandProgress::Done => true,
         _ if !overlap(earlier, later) => true,
@@ -40,10 +40,10 @@ fn lets_through(earlier: &Said, later: &Said, progress: CommandProgress) -> bool
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever ends when: nothing starts before what it overlaps with, nothing waits without cause,
-    /// and all of it is served.
+    /// For any completion order, no command starts before an earlier overlapping command, no
+    /// command waits unnecessarily, and all commands finish.
     #[test]
-    fn each_waits_for_exactly_what_it_overlaps_with(
+    fn command_waits_only_for_overlapping_commands(
         all in prop::collection::vec(said(), 1..24),
         choices in prop::collection::vec(any::<prop::sample::Index>(), 200),
         pushed_first in 0..24usize,
@@ -65,7 +65,7 @@ proptest! {
                 let may = pipeline.ready.contains(&(later as u32));
                 prop_assert_eq!(may, progress[later] == CommandProgress::Waiting && free, "{}", later);
             }
-            // A lane ends what it was given in order.
+            // A lane finishes its operations in order.
             let is_first = |number: &u32| {
                 let lane = all[*number as usize].lane;
                 lane.is_none() || !(0..*number as usize).any(|earlier| {
@@ -108,7 +108,7 @@ fn transactions_that_share_no_key_start_together() {
 }
 
 #[test]
-fn operations_of_a_lane_follow_each_other_at_once() {
+fn operations_in_one_lane_start_without_waiting() {
     let mut pipeline = Pipeline::default();
     for _ in 0..3 {
         pipeline.push(Some(7), [1]);

@@ -1,4 +1,5 @@
-//! Two links that talk to each other over streams which are slow, cut one way, or end; and strangers.
+//! Tests of two links connected by a simulated network, with delays, one-way cuts, resets and
+//! forged handshakes.
 
 use super::*;
 use crate::barrier::PROTOCOL_VERSION;
@@ -11,10 +12,10 @@ pub(super) fn hello(node: u16, life: u64) -> Hello {
         version: PROTOCOL_VERSION,
         cluster: "quorate".into(),
         node: NodeId(node),
-        life: Incarnation(life),
+        incarnation: Incarnation(life),
         digest: 0xabc,
         formed: true,
-        unsound: Vec::new(),
+        unverified: Vec::new(),
         seen: LastSeen::default(),
         nonce: 0,
         settings: Vec::new(),
@@ -23,16 +24,16 @@ pub(super) fn hello(node: u16, life: u64) -> Hello {
 
 #[derive(Clone, Debug)]
 enum Event {
-    /// The link begins.
+    /// The link starts dialling.
     Begin,
-    /// A tick that the link asked for.
+    /// An extra tick that the link requested.
     Tick,
-    Introduced(StreamId, Hello),
+    IncomingHello(StreamId, Hello),
     Answered(StreamId, Hello),
-    /// The attempt that dialled this stream failed.
+    /// The dial of this stream failed.
     Failed(StreamId, DialFailure),
-    Hear(StreamId, Word),
-    /// Any packet that a node sends once its link stands.
+    Message(StreamId, LinkMessage),
+    /// An ordinary packet, which a node sends once its link is up.
     Packet(StreamId),
     Closed(StreamId),
 }
@@ -40,9 +41,9 @@ enum Event {
 impl Event {
     fn stream(&self) -> Option<StreamId> {
         match self {
-            Event::Introduced(stream, _)
+            Event::IncomingHello(stream, _)
             | Event::Answered(stream, _)
-            | Event::Hear(stream, _)
+            | Event::Message(stream, _)
             | Event::Packet(stream)
             | Event::Closed(stream) => Some(*stream),
             _ => None,
@@ -50,41 +51,43 @@ impl Event {
     }
 }
 
-/// Nodes 1 and 2, by index, and what is on its way between them.
-struct Wire {
+/// The links of nodes 1 and 2 (indexes 0 and 1), and the events in flight between them.
+struct LinkPair {
     now: u64,
     links: [Link; 2],
-    /// By when it arrives, and in which order it was sent.
+    /// The events in flight, by arrival time and then send order.
     queue: BTreeMap<(u64, u64), (usize, Event)>,
     sent: u64,
     streams: BTreeSet<StreamId>,
-    /// By who dials: the stream of the attempt that began last.
+    /// For each node, the stream of its latest dial.
     attempt: [Option<StreamId>; 2],
-    /// By receiver: nothing arrives.
+    /// For each receiver, whether all traffic to it is dropped.
     cut: [bool; 2],
     delay: [u64; 2],
-    /// Streams do not wait for each other: so many ms more or less.
+    /// The maximum random extra delay in ms, which lets streams overtake each other.
     jitter: u64,
-    /// By receiver: streams are first in, first out.
+    /// For each receiver, the latest arrival time on each stream. This keeps every stream in order.
     last: [BTreeMap<StreamId, u64>; 2],
-    told: [Vec<LinkEffect>; 2],
+    effects: [Vec<LinkEffect>; 2],
     next: u64,
     stopped: [bool; 2],
-    /// By receiver: what its readers leave unread until the link stands, behind a packet.
+    /// For each receiver, the events queued behind an ordinary packet. They are not read until the
+    /// link is up.
     unread: [BTreeMap<StreamId, Vec<Event>>; 2],
-    /// The streams of the latest link, and those of links that were lost since the last was final.
+    /// The streams of the latest link. `lost` has the streams of links lost since the last `Final`
+    /// effect.
     of_link: [[StreamId; 2]; 2],
     lost: [Vec<StreamId>; 2],
-    /// By receiver: a stream that delivers nothing.
+    /// For each receiver, a stream that delivers nothing.
     stalled: [Option<StreamId>; 2],
-    /// By sender: the last request that it abandoned on the current link.
+    /// For each sender, the last request that it abandoned on the current link.
     abandoned: [Option<u64>; 2],
 }
 
-impl Wire {
-    fn new() -> Wire {
+impl LinkPair {
+    fn new() -> LinkPair {
         let link = |own, other| Link::new(hello(own, 1), NodeId(other), SUSPECT_MS);
-        Wire {
+        LinkPair {
             now: 1_000,
             links: [link(1, 2), link(2, 1)],
             queue: BTreeMap::new(),
@@ -95,7 +98,7 @@ impl Wire {
             delay: [1; 2],
             jitter: 0,
             last: [BTreeMap::new(), BTreeMap::new()],
-            told: [Vec::new(), Vec::new()],
+            effects: [Vec::new(), Vec::new()],
             next: 100,
             stopped: [false; 2],
             unread: [BTreeMap::new(), BTreeMap::new()],
@@ -106,13 +109,13 @@ impl Wire {
         }
     }
 
-    fn linked() -> Wire {
-        let mut wire = Wire::new();
+    fn linked() -> LinkPair {
+        let mut wire = LinkPair::new();
         wire.at(0, Event::Begin);
         wire.at(1, Event::Begin);
         wire.run(500);
-        assert!(wire.links.iter().all(Link::is_up), "{:?}", wire.told);
-        wire.told = [Vec::new(), Vec::new()];
+        assert!(wire.links.iter().all(Link::is_up), "{:?}", wire.effects);
+        wire.effects = [Vec::new(), Vec::new()];
         wire
     }
 
@@ -121,7 +124,7 @@ impl Wire {
         self.queue.insert((self.now, self.sent), (side, event));
     }
 
-    /// Sends to a side, unless its way is cut.
+    /// Sends an event to one side, unless that direction is cut or the stream is stalled.
     fn send(&mut self, side: usize, event: Event) {
         if self.cut[side] || self.stalled[side].is_some_and(|one| event.stream() == Some(one)) {
             return;
@@ -145,11 +148,11 @@ impl Wire {
                 && let Some((side, event)) = self.queue.remove(&(at, order))
             {
                 if self.stopped[side] {
-                    // It lies in the socket until the process goes on.
+                    // The event stays in the socket buffer until the process resumes.
                     self.queue.insert((self.now + 1, order), (side, event));
                     continue;
                 }
-                self.take(side, event);
+                self.deliver(side, event);
             }
             if self.now.is_multiple_of(TICK_MS) {
                 for side in 0..2 {
@@ -157,7 +160,7 @@ impl Wire {
                     if !self.stopped[side] {
                         self.links[side].tick(self.now, &mut effects);
                     }
-                    self.carry(side, effects);
+                    self.apply_effects(side, effects);
                     self.check_abandoned(side);
                 }
             }
@@ -172,37 +175,40 @@ impl Wire {
         assert!(!(is_same_link && is_served), "request {request} at {}", self.now);
     }
 
-    fn take(&mut self, side: usize, event: Event) {
+    fn deliver(&mut self, side: usize, event: Event) {
         let mut effects = Vec::new();
         let link = &mut self.links[side];
         match event {
             Event::Begin => link.begin(&mut effects),
             Event::Tick => link.tick(self.now, &mut effects),
-            Event::Introduced(stream, hello) => {
-                match link.introduced(stream, hello, "somewhere", self.now, &mut effects) {
-                    Greeting::Keep(own) | Greeting::Tell(own) => {
+            Event::IncomingHello(stream, hello) => {
+                match link.on_hello(stream, hello, "somewhere", self.now, &mut effects) {
+                    HandshakeResult::Accept(own) | HandshakeResult::Stale(own) => {
                         self.send(1 - side, Event::Answered(stream, own));
                     }
-                    Greeting::LetGo | Greeting::Refuse => {
+                    HandshakeResult::Close | HandshakeResult::Reject => {
                         self.send(1 - side, Event::Failed(stream, DialFailure::Refused));
                     }
                 }
             }
-            // What was hung up tells nothing any more.
+            // A cancelled dial reports no result.
             Event::Answered(stream, _) | Event::Failed(stream, _)
                 if self.attempt[side] != Some(stream) => {}
             Event::Answered(stream, hello) => {
-                link.answered(stream, hello, self.now, &mut effects);
+                link.on_dial_response(stream, hello, self.now, &mut effects);
             }
             Event::Failed(_, failure) => link.dial_failed(failure, self.now, &mut effects),
-            Event::Hear(stream, word) => {
-                let is_packet = matches!(word, Word::Ping { .. } | Word::Pong(_) | Word::Keepalive);
+            Event::Message(stream, word) => {
+                let is_packet = matches!(
+                    word,
+                    LinkMessage::Ping { .. } | LinkMessage::Pong(_) | LinkMessage::Keepalive
+                );
                 let unread = &mut self.unread[side];
                 if !link.is_up() && (is_packet || unread.contains_key(&stream)) {
-                    unread.entry(stream).or_default().push(Event::Hear(stream, word));
+                    unread.entry(stream).or_default().push(Event::Message(stream, word));
                 } else if link.has(stream) {
-                    link.heard(stream, self.now);
-                    assert!(link.hear(stream, word, self.now, &mut effects), "{word:?}");
+                    link.on_packet(stream, self.now);
+                    assert!(link.on_message(stream, word, self.now, &mut effects), "{word:?}");
                 }
             }
             Event::Packet(stream) => {
@@ -214,7 +220,7 @@ impl Wire {
                 link.closed(stream, "closed", true, self.now, &mut effects);
             }
         }
-        self.carry(side, effects);
+        self.apply_effects(side, effects);
     }
 
     fn dial(&mut self, side: usize) {
@@ -224,11 +230,11 @@ impl Wire {
         self.attempt[side] = Some(stream);
         if !self.cut[0] && !self.cut[1] {
             self.streams.insert(stream);
-            self.send(1 - side, Event::Introduced(stream, hello));
+            self.send(1 - side, Event::IncomingHello(stream, hello));
         }
     }
 
-    fn carry(&mut self, side: usize, effects: Vec<LinkEffect>) {
+    fn apply_effects(&mut self, side: usize, effects: Vec<LinkEffect>) {
         for effect in effects {
             match &effect {
                 LinkEffect::Dial => {
@@ -240,7 +246,7 @@ impl Wire {
                     self.queue.insert((self.now + after, self.sent), (side, Event::Tick));
                     continue;
                 }
-                LinkEffect::HangUp => {
+                LinkEffect::CancelDial => {
                     if let Some(stream) = self.attempt[side].take()
                         && self.streams.remove(&stream)
                     {
@@ -248,9 +254,9 @@ impl Wire {
                     }
                     continue;
                 }
-                LinkEffect::Say(stream, word) => {
+                LinkEffect::Send(stream, word) => {
                     if self.streams.contains(stream) {
-                        self.send(1 - side, Event::Hear(*stream, *word));
+                        self.send(1 - side, Event::Message(*stream, *word));
                     }
                     continue;
                 }
@@ -259,8 +265,8 @@ impl Wire {
                     self.send(1 - side, Event::Closed(*stream));
                     continue;
                 }
-                // What has been given up is not executed later: neither what was asked over the
-                // link that stands nor over those that were lost.
+                // The peer must not execute an abandoned request, whether it was sent over the
+                // current link or over a lost one.
                 LinkEffect::Suspect | LinkEffect::Final => {
                     let mut asked = std::mem::take(&mut self.lost[side]);
                     if effect == LinkEffect::Suspect {
@@ -287,129 +293,135 @@ impl Wire {
                 LinkEffect::Seen(_) | LinkEffect::Revoke => continue,
                 _ => {}
             }
-            self.told[side].push(effect);
+            self.effects[side].push(effect);
         }
     }
 
     fn counted(&self, side: usize, effect: &LinkEffect) -> usize {
-        self.told[side].iter().filter(|told| *told == effect).count()
+        self.effects[side].iter().filter(|told| *told == effect).count()
     }
 }
 
 #[test]
-fn dials_that_cross_make_a_link() {
-    Wire::linked();
+fn simultaneous_dials_establish_link() {
+    LinkPair::linked();
 }
 
-/// Whichever side takes the link for standing first, and whatever it says then.
+/// The link must come up regardless of which side is up first and starts sending packets.
 #[test]
-fn streams_that_overtake_each_other_make_a_link() {
+fn link_comes_up_when_streams_overtake_each_other() {
     for seed in 0..500 {
-        let mut wire = Wire::new();
+        let mut wire = LinkPair::new();
         (wire.sent, wire.jitter) = (seed * 1_000, 40);
         wire.at(0, Event::Begin);
         wire.now += seed % 30;
         wire.at(1, Event::Begin);
         wire.run(500);
-        assert!(wire.links.iter().all(Link::is_up), "seed {seed}: {:?}", wire.told);
+        assert!(wire.links.iter().all(Link::is_up), "seed {seed}: {:?}", wire.effects);
         let linked = |told: &LinkEffect| matches!(told, LinkEffect::Up(_));
-        assert!(wire.told.iter().all(|told| told.iter().all(linked) && told.len() == 1));
+        assert!(wire.effects.iter().all(|told| told.iter().all(linked) && told.len() == 1));
     }
 }
 
 #[test]
-fn a_dial_that_is_answered_by_a_dial_makes_a_link() {
-    let mut wire = Wire::new();
+fn incoming_dial_triggers_dial_back() {
+    let mut wire = LinkPair::new();
     wire.at(0, Event::Begin);
     wire.run(500);
-    assert!(wire.links.iter().all(Link::is_up), "{:?}", wire.told);
+    assert!(wire.links.iter().all(Link::is_up), "{:?}", wire.effects);
 }
 
-/// Whatever life it claims: a stranger has no effect on a link that stands.
+/// A forged handshake must not affect an established link, regardless of its incarnation.
 #[test]
-fn a_forged_introduction_drops_no_link() {
+fn forged_hello_does_not_drop_link() {
     for life in [1, 2, u64::MAX] {
-        let mut wire = Wire::linked();
+        let mut wire = LinkPair::linked();
         for stream in 1..20 {
             let mut effects = Vec::new();
             let forged = Hello { nonce: stream, ..hello(2, life) };
-            let answer = wire.links[0].introduced(stream, forged, "a", wire.now, &mut effects);
-            let Greeting::Keep(own) = answer else { panic!("{answer:?}") };
+            let answer = wire.links[0].on_hello(stream, forged, "a", wire.now, &mut effects);
+            let HandshakeResult::Accept(own) = answer else { panic!("{answer:?}") };
             assert_eq!(own.nonce, 0, "a nonce is a secret");
-            assert!(wire.links[0].hear(stream, Word::Claim(stream), wire.now, &mut effects));
-            wire.carry(0, effects);
+            assert!(wire.links[0].on_message(
+                stream,
+                LinkMessage::Claim(stream),
+                wire.now,
+                &mut effects
+            ));
+            wire.apply_effects(0, effects);
         }
-        assert!((1..20).filter(|one| wire.links[0].has(*one)).count() <= HELD_MAX);
-        wire.run(HELD_MS);
+        assert!((1..20).filter(|one| wire.links[0].has(*one)).count() <= PENDING_MAX);
+        wire.run(PENDING_TIMEOUT_MS);
         assert!(wire.links.iter().all(Link::is_up));
         assert!((1..20).all(|stream| !wire.links[0].has(stream)));
-        let quiet = |told: &LinkEffect| matches!(told, LinkEffect::Complain(_));
-        assert!(wire.told.iter().flatten().all(quiet), "{:?}", wire.told);
+        let quiet = |told: &LinkEffect| matches!(told, LinkEffect::Warn(_));
+        assert!(wire.effects.iter().flatten().all(quiet), "{:?}", wire.effects);
     }
 }
 
 #[test]
-fn a_new_life_is_linked_once_the_streams_of_the_old_one_have_ended() {
-    let mut wire = Wire::linked();
+fn restarted_peer_reconnects_after_old_streams_close() {
+    let mut wire = LinkPair::linked();
     wire.links[1] = Link::new(hello(2, 2), NodeId(1), SUSPECT_MS);
     for stream in std::mem::take(&mut wire.streams) {
         wire.send(0, Event::Closed(stream));
     }
     wire.at(1, Event::Begin);
     wire.run(1_000);
-    assert!(wire.links.iter().all(Link::is_up), "{:?}", wire.told);
-    assert_eq!(wire.links[0].life(), Some(Incarnation(2)));
-    // Its old life has ended, so what that was asked is final.
+    assert!(wire.links.iter().all(Link::is_up), "{:?}", wire.effects);
+    assert_eq!(wire.links[0].incarnation(), Some(Incarnation(2)));
+    // The old incarnation has exited, so the requests sent to it are final.
     assert_eq!(wire.counted(0, &LinkEffect::Final), 1);
 }
 
-/// A data directory that is lost takes the lives along that it knew, and a clock may be behind.
+/// A node that lost its data directory has forgotten its incarnations, and its clock may be too far
+/// behind to yield a newer one.
 #[test]
-fn a_life_that_was_outlived_is_told_so_and_linked_in_a_later_one() {
-    let seen = LastSeen { life: Incarnation(7), generation: 3 };
-    let mut wire = Wire::new();
-    wire.links[0].see(seen, &mut Vec::new());
+fn stale_incarnation_is_notified_and_reconnects_with_newer_one() {
+    let seen = LastSeen { incarnation: Incarnation(7), generation: 3 };
+    let mut wire = LinkPair::new();
+    wire.links[0].record_seen(seen, &mut Vec::new());
     wire.at(1, Event::Begin);
     wire.at(0, Event::Begin);
     wire.run(500);
     assert!(!wire.links.iter().any(Link::is_up));
-    assert!(wire.counted(1, &LinkEffect::Outlived(seen)) > 0, "{:?}", wire.told);
+    assert!(wire.counted(1, &LinkEffect::StaleIncarnation(seen)) > 0, "{:?}", wire.effects);
     let mut effects = Vec::new();
-    wire.links[1].relive(Incarnation(8), wire.now, &mut effects);
-    wire.carry(1, effects);
+    wire.links[1].bump_incarnation(Incarnation(8), wire.now, &mut effects);
+    wire.apply_effects(1, effects);
     wire.run(3_000);
-    assert!(wire.links.iter().all(Link::is_up), "{:?}", wire.told);
-    assert_eq!(wire.links[0].life(), Some(Incarnation(8)));
+    assert!(wire.links.iter().all(Link::is_up), "{:?}", wire.effects);
+    assert_eq!(wire.links[0].incarnation(), Some(Incarnation(8)));
 }
 
 #[test]
-fn either_direction_without_a_word_is_suspected_after_an_election_timeout() {
+fn one_way_cut_is_suspected_after_election_timeout() {
     for deaf in 0..2 {
-        let mut wire = Wire::linked();
+        let mut wire = LinkPair::linked();
         wire.cut[deaf] = true;
         wire.run(SUSPECT_MS - SUSPECT_MS / 4 - 2 * TICK_MS);
-        assert!(wire.told.iter().all(Vec::is_empty), "too early: {:?}", wire.told);
+        assert!(wire.effects.iter().all(Vec::is_empty), "too early: {:?}", wire.effects);
         wire.run(SUSPECT_MS / 4 + 4 * TICK_MS);
         for side in 0..2 {
-            assert_eq!(wire.told[side], [LinkEffect::Suspect], "side {side}, {deaf} is deaf");
+            assert_eq!(wire.effects[side], [LinkEffect::Suspect], "side {side}, {deaf} is deaf");
             assert!(wire.links[side].is_up(), "the link is kept");
         }
         wire.cut[deaf] = false;
         wire.run(SUSPECT_MS);
         for side in 0..2 {
-            assert_eq!(wire.told[side], [LinkEffect::Suspect, LinkEffect::Trust]);
+            assert_eq!(wire.effects[side], [LinkEffect::Suspect, LinkEffect::Trust]);
         }
     }
 }
 
 #[test]
 fn a_silent_node_is_lost_and_linked_again() {
-    let mut wire = Wire::linked();
+    let mut wire = LinkPair::linked();
     wire.cut = [true, true];
     wire.run(SILENCE_MS + SUSPECT_MS);
     let down = LinkEffect::Down("silent for 2800 ms".into());
     for side in 0..2 {
-        assert_eq!(wire.told[side], [LinkEffect::Suspect, down.clone(), LinkEffect::Final]);
+        assert_eq!(wire.effects[side], [LinkEffect::Suspect, down.clone(), LinkEffect::Final]);
     }
     wire.cut = [false, false];
     wire.run(5_000);
@@ -419,20 +431,20 @@ fn a_silent_node_is_lost_and_linked_again() {
 #[test]
 fn a_stall_of_one_connection_in_one_direction_is_redialled_within_3_s() {
     for (name, receiver) in [("data", 0), ("data", 1), ("control", 0), ("control", 1)] {
-        let mut wire = Wire::linked();
+        let mut wire = LinkPair::linked();
         let link = &wire.links[receiver];
         wire.stalled[receiver] =
             if name == "data" { link.data_stream() } else { link.control_stream() };
         wire.run(3_000);
         let down = LinkEffect::Down(format!("the {name} connection was silent for 2800 ms"));
-        assert_eq!(wire.counted(receiver, &down), 1, "{:?}", wire.told);
-        assert!(wire.links.iter().all(Link::is_up), "{:?}", wire.told);
+        assert_eq!(wire.counted(receiver, &down), 1, "{:?}", wire.effects);
+        assert!(wire.links.iter().all(Link::is_up), "{:?}", wire.effects);
     }
 }
 
 #[test]
 fn short_pauses_do_not_hide_a_stalled_data_connection() {
-    let mut wire = Wire::linked();
+    let mut wire = LinkPair::linked();
     wire.stalled[0] = wire.links[0].data_stream();
     for _ in 0..4 {
         wire.run(1_000);
@@ -441,64 +453,64 @@ fn short_pauses_do_not_hide_a_stalled_data_connection() {
         wire.stopped[0] = false;
     }
     let down = LinkEffect::Down("the data connection was silent for 2800 ms".into());
-    assert_eq!(wire.counted(0, &down), 1, "{:?}", wire.told);
+    assert_eq!(wire.counted(0, &down), 1, "{:?}", wire.effects);
 }
 
 #[test]
 fn keepalives_keep_an_idle_link_up() {
-    let mut wire = Wire::linked();
+    let mut wire = LinkPair::linked();
     wire.run(3 * SILENCE_MS);
-    assert_eq!(wire.told, [[], []]);
+    assert_eq!(wire.effects, [[], []]);
 }
 
-/// A process that was stopped has heard nobody meanwhile, and nobody is to blame for it.
+/// A paused process receives nothing, and must not mistake that for a failure of its peer.
 #[test]
-fn a_stopped_process_suspects_nobody_and_executes_nothing_late() {
-    let mut wire = Wire::linked();
+fn paused_process_neither_suspects_peer_nor_executes_late() {
+    let mut wire = LinkPair::linked();
     wire.stopped[1] = true;
     wire.run(SUSPECT_MS + 200);
-    assert_eq!(wire.told[0], [LinkEffect::Suspect]);
-    // What waits in its sockets was given up by now.
+    assert_eq!(wire.effects[0], [LinkEffect::Suspect]);
+    // The peer has abandoned the requests that wait in the paused node's sockets.
     assert!(wire.links[1].serves_until() <= wire.now);
     wire.stopped[1] = false;
     wire.run(200);
-    assert_eq!(wire.told[0], [LinkEffect::Suspect, LinkEffect::Trust]);
-    assert_eq!(wire.told[1], []);
+    assert_eq!(wire.effects[0], [LinkEffect::Suspect, LinkEffect::Trust]);
+    assert_eq!(wire.effects[1], []);
     assert!(wire.links[1].serves_until() > wire.now);
 }
 
-/// Delays, cuts one way or both, stops, resets: [`Wire::carry`] checks that whatever a node gives up is not
-/// executed by the other one afterwards.
+/// Injects delays, cuts, pauses and resets. [`LinkPair::apply_effects`] checks that the peer never executes a
+/// request after its sender has abandoned it.
 #[test]
-fn what_is_given_up_is_not_executed_whatever_happens_to_the_wire() {
+fn abandoned_request_is_never_executed_under_network_faults() {
     let mut served = 0;
     for seed in 0..200_u64 {
         let mut state = seed;
-        let mut dice = move |sides: u64| {
+        let mut random = move |sides: u64| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888);
             (state >> 33) % sides
         };
-        let mut wire = Wire::linked();
+        let mut wire = LinkPair::linked();
         for _ in 0..60 {
             for side in 0..2 {
-                wire.cut[side] = dice(8) == 0;
-                wire.stopped[side] = dice(12) == 0;
-                wire.delay[side] = [1, 5, 100, 400][dice(4) as usize];
-                wire.jitter = [0, 4, 60][dice(3) as usize];
+                wire.cut[side] = random(8) == 0;
+                wire.stopped[side] = random(12) == 0;
+                wire.delay[side] = [1, 5, 100, 400][random(4) as usize];
+                wire.jitter = [0, 4, 60][random(3) as usize];
             }
-            if dice(6) == 0
+            if random(6) == 0
                 && let Some(stream) = wire.links[0].dialled_stream()
             {
-                // Reset on this side, and the other one does not hear of it.
+                // Reset the connection on this side without notifying the other.
                 wire.cut[1] = true;
                 wire.at(0, Event::Closed(stream));
             }
-            wire.run(dice(700));
+            wire.run(random(700));
             served += usize::from(wire.links[0].serves_until() > wire.now);
         }
         (wire.cut, wire.stopped, wire.delay, wire.jitter) = ([false; 2], [false; 2], [1; 2], 0);
         wire.run(10_000);
-        assert!(wire.links.iter().all(Link::is_up), "seed {seed}: {:?}", wire.told);
+        assert!(wire.links.iter().all(Link::is_up), "seed {seed}: {:?}", wire.effects);
     }
     assert!(served > 1_000, "it hardly ever served: {served}");
 }

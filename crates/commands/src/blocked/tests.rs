@@ -1,12 +1,13 @@
-//! Clients that wait and the queues of their leaders, under a seed: messages take their time, clients
-//! leave, others are faster, and leaders forget.
+//! A seeded simulation of blocked clients and their leaders' wait queues. Messages are delayed,
+//! clients disconnect, non-blocking pops take elements first, and leader changes discard the
+//! queues.
 
 use super::*;
 use crate::Redis;
 use crate::reply::Reply;
 use crate::spec;
 use quorate_base::ids::{Incarnation, Millis, Now, TableIndex};
-use quorate_cluster::slots::{Atlas, Ring};
+use quorate_cluster::slots::{SlotMap, SlotRanges};
 use quorate_cluster::topology::{Placement, Topology};
 use quorate_partition::PartitionEffect;
 use quorate_partition::bucket::{Bucket, Executed, Outbox};
@@ -18,21 +19,21 @@ const PARTITIONS: u16 = 3;
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 const CLIENTS: u64 = 12;
 
-/// What goes to a leader, in the order in which a client says it.
+/// A request from a client to a leader. Each client's requests are delivered in order.
 #[derive(Debug)]
-enum Said {
-    Ask(PartitionId, Batch),
+enum ClientRequest {
+    Join(PartitionId, Batch),
     Pop(PartitionId, Batch, usize),
-    Transaction(Work, PieceLayout),
+    Transaction(TxnRequest, ReplyLayout),
     Leave(Batch),
 }
 
-/// What comes to a client.
+/// A reply or notification for a client.
 #[derive(Debug)]
-enum Told {
-    Place(PartitionId, Replies),
+enum ClientEvent {
+    Joined(PartitionId, Replies),
     Popped(PartitionId, Replies, usize, usize),
-    Ended(Vec<u8>),
+    TxnFinished(Vec<u8>),
     Turn(Waiter),
 }
 
@@ -40,9 +41,9 @@ enum Told {
 struct Client {
     call: Option<BlockedCall>,
     number: u32,
-    says: VecDeque<Said>,
-    hears: VecDeque<Told>,
-    /// Answers that it waits for.
+    outbox: VecDeque<ClientRequest>,
+    inbox: VecDeque<ClientEvent>,
+    /// The number of outstanding replies.
     awaited: usize,
     /// The reply to its last finished call.
     reply: Option<String>,
@@ -52,7 +53,7 @@ struct World {
     seed: u64,
     bucket: Bucket<Redis>,
     hasher: KeyHasher,
-    atlas: Atlas,
+    atlas: SlotMap,
     now: Now,
     clients: Vec<Client>,
     pushed: u64,
@@ -71,7 +72,7 @@ impl World {
             seed: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
             bucket,
             hasher,
-            atlas: Atlas::new(Ring::new(PARTITIONS), |_| 0),
+            atlas: SlotMap::new(SlotRanges::new(PARTITIONS), |_| 0),
             now: Now { wall: Millis(1_000_000), mono: 0 },
             clients: (0..CLIENTS).map(|_| Client::default()).collect(),
             pushed: 0,
@@ -79,7 +80,7 @@ impl World {
         }
     }
 
-    fn roll(&mut self, sides: u64) -> u64 {
+    fn random_below(&mut self, sides: u64) -> u64 {
         self.seed ^= self.seed << 13;
         self.seed ^= self.seed >> 7;
         self.seed ^= self.seed << 17;
@@ -99,13 +100,13 @@ impl World {
         self.bucket.flush(self.now, &mut out);
         for effect in out.effects {
             if let PartitionEffect::Wake(waiter) = effect {
-                self.clients[waiter.client as usize].hears.push_back(Told::Turn(waiter));
+                self.clients[waiter.client as usize].inbox.push_back(ClientEvent::Turn(waiter));
             }
         }
     }
 
-    /// One operation at once, as other clients ask it.
-    fn ask(&mut self, words: &[&str]) -> Vec<u8> {
+    /// Executes a single-partition command immediately, as an unrelated client would.
+    fn execute_command(&mut self, words: &[&str]) -> Vec<u8> {
         let argv: ArgvBuf = words.iter().map(|word| word.as_bytes()).collect();
         let spec = crate::resolve(argv.argv(), &mut Reply::new(&mut Vec::new(), false)).unwrap();
         let placing = placing(&self.atlas, self.hasher);
@@ -116,10 +117,10 @@ impl World {
     }
 
     fn push(&mut self) {
-        let key = KEYS[self.roll(6) as usize];
+        let key = KEYS[self.random_below(6) as usize];
         self.pushed += 1;
         let element = self.pushed.to_string();
-        self.ask(&["RPUSH", key, &element]);
+        self.execute_command(&["RPUSH", key, &element]);
     }
 
     fn take(&mut self, reply: &[u8]) {
@@ -130,8 +131,8 @@ impl World {
 
     fn begin(&mut self, client: usize) {
         let mut words = vec!["BLPOP"];
-        let count = self.roll(3) + 1;
-        (0..count).for_each(|_| words.push(KEYS[self.roll(6) as usize]));
+        let count = self.random_below(3) + 1;
+        (0..count).for_each(|_| words.push(KEYS[self.random_below(6) as usize]));
         words.push("0");
         self.block(client, &words.join(" "));
     }
@@ -145,20 +146,20 @@ impl World {
         let one = &mut self.clients[client];
         one.number += 1;
         one.reply = None;
-        let (arbiter, key) = (0, 0);
-        call.name(Waiter {
+        let (worker, key) = (0, 0);
+        call.set_waiter(Waiter {
             node: NodeId(1),
-            arbiter,
+            worker,
             client: client as u64,
             call: one.number,
             key,
         });
         one.call = Some(call);
-        self.go_on(client);
+        self.advance(client);
     }
 
-    /// What a Session does when it has heard something.
-    fn go_on(&mut self, client: usize) {
+    /// Advances a client's call, as a Session does after it receives a message.
+    fn advance(&mut self, client: usize) {
         let placing = placing(&self.atlas, self.hasher);
         let one = &mut self.clients[client];
         let Some(call) = &mut one.call else { return };
@@ -172,25 +173,25 @@ impl World {
             match call.pop(&placing) {
                 Pop::One(partition, batch, at) => {
                     one.awaited = 1;
-                    one.says.push_back(Said::Pop(partition, batch, at));
+                    one.outbox.push_back(ClientRequest::Pop(partition, batch, at));
                 }
-                Pop::Spread(work, layout) => {
+                Pop::Transaction(work, layout) => {
                     one.awaited = 1;
-                    one.says.push_back(Said::Transaction(work, layout));
+                    one.outbox.push_back(ClientRequest::Transaction(work, layout));
                 }
-                Pop::Refused(error) => panic!("{error}"),
+                Pop::Rejected(error) => panic!("{error}"),
             }
             return;
         }
-        for (partition, batch) in call.ask() {
+        for (partition, batch) in call.join_requests() {
             one.awaited += 1;
-            one.says.push_back(Said::Ask(partition, batch));
+            one.outbox.push_back(ClientRequest::Join(partition, batch));
         }
     }
 
     /// Runs a transaction in one step: the guards, and then the other operations unless a guard failed.
-    fn transact(&mut self, work: &Work, layout: &PieceLayout) -> Vec<u8> {
-        let shares = || work.shares.iter().map(|(_, share)| &share.batch);
+    fn transact(&mut self, work: &TxnRequest, layout: &ReplyLayout) -> Vec<u8> {
+        let shares = || work.parts.iter().map(|(_, share)| &share.batch);
         for guard in shares().flat_map(Batch::iter).filter(|op| op.head.code == GUARD) {
             let mut batch = Batch::new();
             batch.push_op(&guard);
@@ -215,8 +216,8 @@ impl World {
     fn attempted(&mut self, client: usize, reply: &[u8], left: Option<PartitionId>) {
         let one = &mut self.clients[client];
         one.awaited -= 1;
-        if !one.call.as_mut().unwrap().popped(reply, left) {
-            return self.go_on(client);
+        if !one.call.as_mut().unwrap().on_attempt_reply(reply, left) {
+            return self.advance(client);
         }
         if self.pushed > 0 {
             self.take(reply);
@@ -225,23 +226,23 @@ impl World {
     }
 
     fn run(&mut self, line: &str) {
-        let reply = self.ask(&line.split(' ').collect::<Vec<_>>());
+        let reply = self.execute_command(&line.split(' ').collect::<Vec<_>>());
         assert!(!reply.starts_with(b"-"), "{line}: {}", text(&reply));
     }
 
     /// Delivers all messages from and to these clients. No time passes.
-    fn settle(&mut self, clients: impl IntoIterator<Item = usize> + Clone) {
+    fn deliver_all(&mut self, clients: impl IntoIterator<Item = usize> + Clone) {
         for _ in 0..400 {
             for client in clients.clone() {
-                self.hear(client);
-                self.tell(client);
+                self.deliver_request(client);
+                self.deliver_event(client);
             }
         }
     }
 
     fn expire(&mut self, client: usize) {
         self.clients[client].call.as_mut().unwrap().expire();
-        self.go_on(client);
+        self.advance(client);
     }
 
     /// Returns the strings of a client's reply, "" for nil, or "blocked".
@@ -252,60 +253,69 @@ impl World {
     fn leave(&mut self, client: usize) {
         let one = &mut self.clients[client];
         let Some(mut call) = one.call.take() else { return };
-        one.says.extend(call.leave().into_iter().map(|(_, batch)| Said::Leave(batch)));
+        one.outbox.extend(call.leave().into_iter().map(|(_, batch)| ClientRequest::Leave(batch)));
     }
 
-    /// The leader hears the next thing that a client says.
-    fn hear(&mut self, client: usize) {
-        let Some(said) = self.clients[client].says.pop_front() else { return };
-        let told = match said {
-            Said::Ask(partition, batch) => Told::Place(partition, self.execute(batch)),
-            Said::Pop(partition, batch, at) => {
-                let count = batch.len();
-                Told::Popped(partition, self.execute(batch), at, count)
+    /// Delivers a client's next request to the leader.
+    fn deliver_request(&mut self, client: usize) {
+        let Some(request) = self.clients[client].outbox.pop_front() else { return };
+        let event = match request {
+            ClientRequest::Join(partition, batch) => {
+                ClientEvent::Joined(partition, self.execute(batch))
             }
-            Said::Transaction(work, layout) => Told::Ended(self.transact(&work, &layout)),
-            Said::Leave(batch) => return drop(self.execute(batch)),
+            ClientRequest::Pop(partition, batch, at) => {
+                let count = batch.len();
+                ClientEvent::Popped(partition, self.execute(batch), at, count)
+            }
+            ClientRequest::Transaction(work, layout) => {
+                ClientEvent::TxnFinished(self.transact(&work, &layout))
+            }
+            ClientRequest::Leave(batch) => return drop(self.execute(batch)),
         };
-        self.clients[client].hears.push_back(told);
+        self.clients[client].inbox.push_back(event);
     }
 
-    /// A client hears the next thing that it is told.
-    fn tell(&mut self, client: usize) {
+    /// Delivers the next reply or notification to a client.
+    fn deliver_event(&mut self, client: usize) {
         let one = &mut self.clients[client];
-        let Some(told) = one.hears.pop_front() else { return };
+        let Some(event) = one.inbox.pop_front() else { return };
         let number = one.number;
-        match (told, &mut one.call) {
-            (Told::Turn(waiter), Some(call)) if waiter.call == number => call.wake(&waiter),
-            (Told::Turn(_), _) => return,
-            (Told::Place(partition, replies), call) => {
+        match (event, &mut one.call) {
+            (ClientEvent::Turn(waiter), Some(call)) if waiter.call == number => call.wake(&waiter),
+            (ClientEvent::Turn(_), _) => return,
+            (ClientEvent::Joined(partition, replies), call) => {
                 one.awaited -= 1;
                 if let Some(call) = call {
-                    call.hear(partition, &replies).unwrap();
+                    call.on_join_replies(partition, &replies).unwrap();
                 }
             }
-            (Told::Popped(partition, replies, at, count), Some(call)) => {
-                let (reply, has_left) = call.read(&replies, at, count);
+            (ClientEvent::Popped(partition, replies, at, count), Some(call)) => {
+                let (reply, has_left) = call.parse_replies(&replies, at, count);
                 return self.attempted(client, &reply, has_left.then_some(partition));
             }
-            (Told::Ended(reply), _) => return self.attempted(client, &reply, None),
-            // What is popped is told: a Session waits for it, whatever its time.
-            (Told::Popped(..), None) => panic!("a client left while it popped"),
+            (ClientEvent::TxnFinished(reply), _) => return self.attempted(client, &reply, None),
+            // A popped element must reach the client, so a Session waits for the attempt even after
+            // its timeout.
+            (ClientEvent::Popped(..), None) => panic!("a client left while it popped"),
         }
-        self.go_on(client);
+        self.advance(client);
     }
 
     fn pops(&self, client: usize) -> bool {
         let one = &self.clients[client];
-        one.says.iter().any(|said| matches!(said, Said::Pop(..) | Said::Transaction(..)))
-            || one.hears.iter().any(|told| matches!(told, Told::Popped(..) | Told::Ended(_)))
+        one.outbox.iter().any(|request| {
+            matches!(request, ClientRequest::Pop(..) | ClientRequest::Transaction(..))
+        }) || one
+            .inbox
+            .iter()
+            .any(|event| matches!(event, ClientEvent::Popped(..) | ClientEvent::TxnFinished(_)))
     }
 
     fn step(&mut self) {
-        let client = self.roll(CLIENTS) as usize;
-        match self.roll(100) {
-            0..40 => self.hear(client),
-            40..80 => self.tell(client),
+        let client = self.random_below(CLIENTS) as usize;
+        match self.random_below(100) {
+            0..40 => self.deliver_request(client),
+            40..80 => self.deliver_event(client),
             80..88 => self.push(),
             88..94 => {
                 let is_free =
@@ -316,16 +326,16 @@ impl World {
             }
             94..96 if !self.pops(client) => self.leave(client),
             96 => {
-                let key = KEYS[self.roll(6) as usize];
-                let reply = self.ask(&["LPOP", key]);
+                let key = KEYS[self.random_below(6) as usize];
+                let reply = self.execute_command(&["LPOP", key]);
                 if reply != b"$-1\r\n" {
                     self.take(&reply);
                 }
             }
-            97 => self.pass(40),
-            // The leader of all partitions is another one, which knows of no client.
-            98 if self.roll(5) == 0 => {
-                self.bucket.relive(Incarnation(self.now.mono + 2));
+            97 => self.advance_clock(40),
+            // Simulate a leader change in all partitions, which discards the wait queues.
+            98 if self.random_below(5) == 0 => {
+                self.bucket.bump_incarnation(Incarnation(self.now.mono + 2));
                 (0..CLIENTS as usize).for_each(|client| self.lose(client));
             }
             _ => {}
@@ -333,40 +343,41 @@ impl World {
     }
 
     fn lose(&mut self, client: usize) {
-        // What is under way is answered by the next leader: a Session asks again after that.
+        // The new leader serves the requests in flight. A Session rejoins the queues after their
+        // replies.
         while self.clients[client].awaited > 0 {
-            self.hear(client);
-            self.tell(client);
+            self.deliver_request(client);
+            self.deliver_event(client);
         }
         if let Some(call) = &mut self.clients[client].call {
-            call.lose(|_| true);
+            call.on_queues_lost(|_| true);
         }
-        self.go_on(client);
+        self.advance(client);
     }
 
-    fn pass(&mut self, ms: u64) {
+    fn advance_clock(&mut self, ms: u64) {
         self.now = self.now.plus(ms);
         self.bucket.tick(self.now, &mut Outbox::default());
         self.flush();
     }
 
-    /// Everything arrives, and time passes.
-    fn rest(&mut self) {
+    /// Delivers all messages and advances the clock by 10 seconds.
+    fn quiesce(&mut self) {
         for _ in 0..20 {
             for _ in 0..20 {
                 (0..CLIENTS as usize).for_each(|client| {
-                    self.hear(client);
-                    self.tell(client);
+                    self.deliver_request(client);
+                    self.deliver_event(client);
                 });
             }
-            self.pass(500);
+            self.advance_clock(500);
         }
     }
 }
 
-fn placing(atlas: &Atlas, hasher: KeyHasher) -> Placing<'_> {
+fn placing(slot_map: &SlotMap, hasher: KeyHasher) -> RoutingContext<'_> {
     let table = TableIndex::default();
-    Placing { atlas, hasher, table, resp3: false, key_bytes_max: usize::MAX }
+    RoutingContext { slot_map, hasher, table, resp3: false, key_bytes_max: usize::MAX }
 }
 
 fn text(word: &[u8]) -> String {
@@ -374,14 +385,14 @@ fn text(word: &[u8]) -> String {
 }
 
 #[test]
-fn no_element_is_popped_twice_and_no_client_waits_for_one_that_is_there() {
+fn no_duplicate_pops_and_no_client_blocks_on_nonempty_key() {
     for seed in 1..=300 {
         let mut world = World::new(seed);
         (0..2_000).for_each(|_| world.step());
         // No time passes, so a deadlock is not hidden by leaders that revoke turns.
-        world.settle(0..CLIENTS as usize);
+        world.deliver_all(0..CLIENTS as usize);
         for key in KEYS {
-            let length = world.ask(&["LLEN", key]);
+            let length = world.execute_command(&["LLEN", key]);
             let waits = |client: &Client| {
                 let call = client.call.as_ref();
                 call.is_some_and(|call| {
@@ -392,9 +403,9 @@ fn no_element_is_popped_twice_and_no_client_waits_for_one_that_is_there() {
             let waiting = world.clients.iter().filter(|client| waits(client)).count();
             assert!(length == b":0\r\n" || waiting == 0, "seed {seed}: {waiting} wait for {key}");
         }
-        // Nothing is left behind when all have gone.
+        // No queue entries remain after all clients have left.
         (0..CLIENTS as usize).for_each(|client| world.leave(client));
-        world.rest();
+        world.quiesce();
         let waiters = world.bucket.partitions().map(|one| one.replica().tables().waiters().len());
         assert_eq!(waiters.sum::<usize>(), 0, "seed {seed}");
     }
@@ -442,14 +453,14 @@ fn a_client_that_is_behind_neither_skips_the_key_nor_times_out() {
             .into_iter()
             .for_each(|(key, element)| add(world, key, element));
         world.block(0, first);
-        world.hear(0);
+        world.deliver_request(0);
         world.block(1, both);
         world.block(2, first);
-        world.settle([1, 2]);
+        world.deliver_all([1, 2]);
         (1..3).for_each(|client| world.expire(client));
-        world.settle([1, 2]);
+        world.deliver_all([1, 2]);
         assert_eq!([world.reply(1), world.reply(2)], ["blocked"; 2]);
-        world.settle(0..3);
+        world.deliver_all(0..3);
         assert!((0..3).all(|client| world.reply(client).starts_with("a high")));
     });
 }
@@ -459,11 +470,11 @@ fn a_new_client_leaves_the_element_to_the_waiter_and_takes_its_next_key() {
     for_each_pop(|world, both, first, add| {
         add(world, "b", "low");
         world.block(0, first);
-        world.settle([0]);
+        world.deliver_all([0]);
         add(world, "a", "high");
         world.block(1, both);
-        world.settle([1]);
-        world.settle([0, 1]);
+        world.deliver_all([1]);
+        world.deliver_all([0, 1]);
         assert_got(world, 0, "high");
         assert_got(world, 1, "low");
     });
@@ -473,11 +484,11 @@ fn a_new_client_leaves_the_element_to_the_waiter_and_takes_its_next_key() {
 fn a_woken_client_takes_its_first_key_if_that_was_filled_meanwhile() {
     for_each_pop(|world, both, _, add| {
         world.block(0, both);
-        world.settle([0]);
+        world.deliver_all([0]);
         add(world, "b", "low");
-        world.tell(0);
+        world.deliver_event(0);
         add(world, "a", "high");
-        world.settle([0]);
+        world.deliver_all([0]);
         assert_got(world, 0, "high");
     });
 }
@@ -487,12 +498,12 @@ fn a_woken_client_does_not_overtake_a_waiter_on_its_first_key() {
     for_each_pop(|world, both, first, add| {
         for (client, line) in [first, both, both].into_iter().enumerate() {
             world.block(client, line);
-            world.settle([client]);
+            world.deliver_all([client]);
         }
         add(world, "b", "low");
         add(world, "a", "high");
-        world.settle([2, 1]);
-        world.settle([2, 1, 0]);
+        world.deliver_all([2, 1]);
+        world.deliver_all([2, 1, 0]);
         assert_got(world, 0, "high");
         assert_got(world, 1, "low");
         assert_eq!(world.reply(2), "blocked");
@@ -505,19 +516,19 @@ fn nil_needs_all_keys_empty_at_one_moment() {
     world.run("RPUSH b x");
     world.block(0, "BLPOP a b 1");
     world.expire(0);
-    world.hear(0);
+    world.deliver_request(0);
     // The client finds `a` empty, and then `b`, but one of them always has an element.
-    world.tell(0);
+    world.deliver_event(0);
     world.run("RPUSH a y");
     world.run("LPOP b");
-    world.hear(0);
-    world.clients[0].hears.retain(|told| !matches!(told, Told::Turn(_)));
-    world.settle([0]);
+    world.deliver_request(0);
+    world.clients[0].inbox.retain(|event| !matches!(event, ClientEvent::Turn(_)));
+    world.deliver_all([0]);
     assert_eq!(world.reply(0), "a y");
 
     world.block(0, "BLPOP a b 1");
     world.expire(0);
-    world.settle([0]);
+    world.deliver_all([0]);
     assert_eq!(world.reply(0), "");
 }
 
@@ -526,12 +537,12 @@ fn an_overdue_client_skips_the_queue() {
     let mut world = World::new(1);
     world.run("RPUSH a x");
     world.block(0, "BLPOP a 0");
-    world.hear(0);
+    world.deliver_request(0);
     world.block(1, "BLPOP a 1");
-    world.settle([1]);
+    world.deliver_all([1]);
     world.clients[1].call.as_mut().unwrap().skip_queues();
-    world.go_on(1);
-    world.settle([1]);
+    world.advance(1);
+    world.deliver_all([1]);
     assert_eq!(world.reply(1), "a x");
 }
 
@@ -544,10 +555,10 @@ fn a_woken_stream_reader_gets_the_entries_of_all_its_streams() {
             world.run(&format!("XGROUP CREATE {key} g $"));
         }
         world.block(0, line);
-        world.settle([0]);
+        world.deliver_all([0]);
         world.run("XADD a 2-0 f x");
         world.run("XADD b 2-0 f y");
-        world.settle([0]);
+        world.deliver_all([0]);
         assert_eq!(world.reply(0), "b 2-0 f y a 2-0 f x");
     }
 }
@@ -558,21 +569,21 @@ fn group_readers_are_served_in_order_whatever_the_order_of_their_streams() {
     let mut world = World::new(1);
     ["a", "b"].iter().for_each(|key| world.run(&format!("XGROUP CREATE {key} g $ MKSTREAM")));
     world.block(0, &read("b >"));
-    world.settle([0]);
+    world.deliver_all([0]);
     for id in 1..4 {
         ["a", "b"].iter().for_each(|key| world.run(&format!("XADD {key} {id}-0 f v")));
     }
     world.block(1, &read("a b > >"));
     world.block(2, &read("b a > >"));
-    world.settle([1, 2]);
-    world.settle(0..3);
+    world.deliver_all([1, 2]);
+    world.deliver_all(0..3);
     let replies = ["b 1-0 f v", "a 1-0 f v b 2-0 f v", "b 3-0 f v a 2-0 f v"];
     assert_eq!([0, 1, 2].map(|client| world.reply(client)), replies);
 }
 
 #[test]
-fn a_command_that_is_wrong_does_not_wait() {
-    let (atlas, hasher) = (Atlas::new(Ring::new(1), |_| 0), KeyHasher::new(7));
+fn invalid_command_does_not_block() {
+    let (atlas, hasher) = (SlotMap::new(SlotRanges::new(1), |_| 0), KeyHasher::new(7));
     let ms = |line: &str| {
         let argv: ArgvBuf = line.split(' ').map(str::as_bytes).collect();
         let spec = spec::lookup(argv.argv().name()).unwrap();

@@ -23,15 +23,17 @@ pub type Command = Vec<Vec<u8>>;
 
 /// The commands for one key.
 pub enum Commands<'a> {
-    /// One command, which may be pipelined with those of other keys.
+    /// One command, which may be pipelined with the commands for other keys.
     One(Command),
     /// Several commands. Each must succeed before the next is sent.
     Sequence(Box<dyn Iterator<Item = Command> + 'a>),
 }
 
-/// Returns the commands that recreate `item`. No part of its value is longer than `argument_bytes`.
+/// Returns the commands that recreate `item`. The value is split into arguments of at most
+/// `argument_bytes` bytes.
 ///
-/// An eventual table accepts strings but not their encodings.
+/// An eventual table does not preserve string encodings, so `is_eventual` makes short strings
+/// always use `SET`.
 pub fn commands<'a>(item: PagedItem<'a>, argument_bytes: usize, is_eventual: bool) -> Commands<'a> {
     let key = item.key;
     // A backup may hold an expiry time that no command accepts.

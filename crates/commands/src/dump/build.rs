@@ -1,4 +1,4 @@
-//! Values as they are kept here, out of payloads.
+//! Builds stored values from decoded payloads.
 
 use super::dumped::Dumped;
 use quorate_base::ids::Millis;
@@ -7,7 +7,8 @@ use quorate_store::list::ListEnd;
 use quorate_store::tables::Tables;
 use quorate_store::value::ValueBuf;
 
-/// The value that was in a payload; nothing if a member or field is there twice.
+/// Converts a decoded value to its stored form. Returns `None` if it contains a duplicate member or
+/// field.
 pub(super) fn build(value: Dumped, tables: &Tables) -> Option<ValueBuf> {
     let (value, distinct) = match value {
         Dumped::String(string) => (ValueBuf::string(string), true),
@@ -24,7 +25,7 @@ pub(super) fn build(value: Dumped, tables: &Tables) -> Option<ValueBuf> {
         Dumped::ExpiringHash(fields, moments) => tables.make_hash(|hash| {
             fields.pairs().zip(moments).all(|((field, value), moment)| {
                 let expires = Some(Millis(moment)).filter(|moment| *moment > Millis(0));
-                hash.set_until(field, value, expires)
+                hash.set_with_expiry(field, value, expires)
             })
         }),
         Dumped::SortedSet(members, scores) => tables.make_sorted_set(|set| {

@@ -1,9 +1,9 @@
-//! The types of values in payloads.
+//! The RDB type codes of values in payloads.
 
 pub(super) const STRING: u8 = 0;
 pub(super) const LIST: u8 = 1;
 pub(super) const SET: u8 = 2;
-/// With scores as text.
+/// A sorted set with scores in text form.
 pub(super) const SORTED_SET: u8 = 3;
 pub(super) const HASH: u8 = 4;
 pub(super) const SORTED_SET_2: u8 = 5;
@@ -17,7 +17,7 @@ pub(super) const LIST_QUICKLIST: u8 = 14;
 pub(super) const STREAM: u8 = 15;
 pub(super) const HASH_LISTPACK: u8 = 16;
 pub(super) const SORTED_SET_LISTPACK: u8 = 17;
-/// A list of listpacks, and of elements that are too long for one.
+/// A list of listpacks and of plain elements that are too long for a listpack.
 pub(super) const LIST_QUICKLIST_2: u8 = 18;
 pub(super) const STREAM_2: u8 = 19;
 pub(super) const SET_LISTPACK: u8 = 20;
@@ -26,6 +26,6 @@ pub(super) const STREAM_3: u8 = 21;
 pub(super) const HASH_EXPIRING: u8 = 24;
 pub(super) const HASH_EXPIRING_LISTPACK: u8 = 25;
 
-/// What a node of a quicklist is: one element, or a listpack.
+/// The kinds of quicklist node: a single element, or a listpack.
 pub(super) const PLAIN_NODE: u64 = 1;
 pub(super) const PACKED_NODE: u64 = 2;

@@ -1,6 +1,7 @@
-//! CRC-64 by Jones's polynomial, least bit first: the checksum of payloads.
+//! The payload checksum: CRC-64 with the Jones polynomial, least significant bit first.
 
-/// The remainders of all bytes; table `n` tells what a byte does that `n` more bytes follow.
+/// Lookup tables for slicing-by-8. Table `n` holds the remainder of each byte followed by `n` zero
+/// bytes.
 static CRC64: [[u64; 256]; 8] = {
     let mut tables = [[0; 256]; 8];
     let mut byte = 0;
@@ -27,7 +28,7 @@ static CRC64: [[u64; 256]; 8] = {
     tables
 };
 
-/// Eight bytes a step, as the CRC16 of slots is worked out (`cluster/slots.rs`).
+/// Computes the checksum eight bytes at a time, like the CRC16 of slots (`cluster/slots.rs`).
 pub(super) fn crc64(bytes: &[u8]) -> u64 {
     let (chunks, rest) = bytes.as_chunks::<8>();
     let crc = chunks.iter().fold(0, |crc: u64, chunk| {

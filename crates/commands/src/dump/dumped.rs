@@ -1,4 +1,4 @@
-//! The value in a payload, as elements.
+//! Decodes the value in a payload into its elements.
 
 use super::code;
 use super::intset::read_intset;
@@ -9,9 +9,9 @@ use super::stream::{DumpedStream, StreamLayout, read_stream};
 use super::strings::Strings;
 use quorate_store::fields::EXPIRY_MAX;
 
-/// A value out of a payload. No collection is empty.
+/// A value decoded from a payload. Lists, sets, hashes and sorted sets are never empty.
 ///
-/// Members and fields may be there twice: that shows when they are put into a set or a hash.
+/// Members and fields may contain duplicates, which are detected when the set or hash is built.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Dumped {
     /// A string.
@@ -20,18 +20,20 @@ pub(crate) enum Dumped {
     List(Strings),
     /// The members of a set.
     Set(Strings),
-    /// The fields and values of a hash, in turn.
+    /// The alternating fields and values of a hash.
     Hash(Strings),
-    /// The same, and when each field expires in milliseconds; 0 if it does not.
+    /// The alternating fields and values of a hash, and each field's expiry as a Unix time in
+    /// milliseconds (0 for no expiry).
     ExpiringHash(Strings, Vec<u64>),
-    /// The members of a sorted set, and their scores, which are numbers.
+    /// The members of a sorted set and their scores, which are never NaN.
     SortedSet(Strings, Vec<f64>),
     /// A stream.
     Stream(Box<DumpedStream>),
 }
 
 impl Dumped {
-    /// The value of this type that a payload goes on with, to its end.
+    /// Decodes a value of type `code`. Returns `None` if the value is malformed or does not consume
+    /// the rest of the payload.
     pub(super) fn read(code: u8, payload: &mut PayloadReader<'_>) -> Option<Dumped> {
         let value = Dumped::read_value(code, payload)?;
         let holds_some = match &value {
@@ -106,7 +108,7 @@ impl Dumped {
             }
             code::HASH_EXPIRING => read_expiring(payload)?,
             code::HASH_EXPIRING_LISTPACK => {
-                // When the first field expires, which the fields tell too.
+                // Skip the earliest expiry time, which can be derived from the fields.
                 payload.array::<8>()?;
                 read_listpack(&payload.string()?, into)?;
                 split(&strings, 3, |moment| {
@@ -142,7 +144,7 @@ impl Dumped {
     }
 }
 
-/// How many bytes the strings of a value of this type take once they are unpacked.
+/// Returns the total decompressed size in bytes of the strings in a value of type `code`.
 pub(super) fn unpacked_bytes(code: u8, payload: &mut PayloadReader<'_>) -> Option<usize> {
     let groups = match code {
         code::LIST | code::SET | code::HASH | code::SORTED_SET | code::SORTED_SET_2 => {
@@ -189,12 +191,12 @@ fn read_listpack(listpack: &[u8], strings: &mut Strings) -> Option<()> {
     Some(())
 }
 
-/// A hash whose fields expire, each behind its moment.
+/// Reads a hash with field expiry, in which each field is preceded by its expiry time.
 fn read_expiring(payload: &mut PayloadReader<'_>) -> Option<Dumped> {
     let first = u64::from_le_bytes(payload.array()?);
     let (mut strings, mut moments) = (Strings::default(), Vec::new());
     for _ in 0..payload.count(3)? {
-        // Counted from the first one on, which is 1: 0 is none.
+        // The stored number is the offset from the earliest expiry plus 1. Zero means no expiry.
         let moment = match payload.length()? {
             0 => 0,
             after => first.checked_add(after - 1).filter(|moment| *moment <= EXPIRY_MAX.0)?,
@@ -206,7 +208,8 @@ fn read_expiring(payload: &mut PayloadReader<'_>) -> Option<Dumped> {
     Some(Dumped::ExpiringHash(strings, moments))
 }
 
-/// Takes the last of each `group` of strings out, and reads it.
+/// Removes the last string from each run of `group` strings and parses it with `read`. Returns the
+/// remaining strings and the parsed values.
 fn split<T>(
     strings: &Strings,
     group: usize,
@@ -234,7 +237,8 @@ fn parse_score(text: &[u8]) -> Option<f64> {
     number(std::str::from_utf8(text).ok()?.parse().ok()?)
 }
 
-/// A score as text behind its length, some of which stand for infinities.
+/// Reads a score in length-prefixed text form. The lengths 0xfd, 0xfe and 0xff stand for NaN
+/// (rejected), infinity and negative infinity.
 fn read_text_score(payload: &mut PayloadReader<'_>) -> Option<f64> {
     match payload.byte()? {
         0xff => Some(f64::NEG_INFINITY),

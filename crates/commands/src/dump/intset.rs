@@ -1,7 +1,7 @@
-//! Sets of integers: in order, all in the same number of bytes.
+//! Redis's intset format: sorted integers of equal width. Sizes are in bytes.
 //!
 //! ```text
-//! | width (4) | integers (4) | integer | .. | integer |
+//! | width (4) | count (4) | integer | .. | integer |
 //! ```
 
 use super::strings::Strings;
@@ -9,7 +9,7 @@ use quorate_store::packed::intset::IntSet;
 
 const HEADER_BYTES: usize = 8;
 
-/// The payload's form of a set of integers. It is as wide as here: like Redis's, sets never narrow.
+/// Encodes an intset with the width of the stored set. As in Redis, a set's width never shrinks.
 pub(super) fn write_intset(integers: IntSet<'_>) -> Vec<u8> {
     let (width, len) = (integers.width(), integers.len());
     let mut bytes = Vec::with_capacity(HEADER_BYTES + width * len);
@@ -21,7 +21,7 @@ pub(super) fn write_intset(integers: IntSet<'_>) -> Vec<u8> {
     bytes
 }
 
-/// Adds the integers of a set.
+/// Appends the members of an intset to `strings`. Returns `None` if the intset is malformed.
 pub(super) fn read_intset(bytes: &[u8], strings: &mut Strings) -> Option<()> {
     let (width, rest) = bytes.split_first_chunk()?;
     let (count, integers) = rest.split_first_chunk()?;

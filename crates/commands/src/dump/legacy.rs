@@ -1,8 +1,9 @@
-//! How Redis wrote small collections before version 7: ziplists and zipmaps. They are read only.
+//! Readers for ziplists and zipmaps, the formats of small collections before Redis 7. Quorate never
+//! writes them. Sizes are in bytes.
 //!
 //! ```text
-//! ziplist   | bytes of the whole (4) | where the last entry begins (4) | entries (2) | entry | .. | ff |
-//! entry     | length of the one before (1, or fe and 4) | head | content |
+//! ziplist   | total bytes (4) | offset of last entry (4) | entry count (2) | entry | .. | ff |
+//! entry     | length of previous entry (1, or fe and 4) | header | content |
 //! zipmap    | pairs (1) | length (1, or fe and 4) | key | length | unused (1) | value | unused bytes | .. | ff |
 //! ```
 
@@ -10,16 +11,16 @@ use super::listpack::{PackedEntry, little_endian};
 use super::strings::Strings;
 
 const END: u8 = 0xff;
-/// A length that takes four more bytes.
+/// The marker that precedes a four-byte length.
 const LONG: u8 = 0xfe;
 
 const ZIPLIST_HEADER_BYTES: usize = 10;
-/// The number of entries of a ziplist with as many or more.
+/// The entry count that a ziplist stores if it has 65,535 entries or more.
 const UNCOUNTED: usize = u16::MAX as usize;
-/// The number of pairs of a zipmap with as many or more.
+/// The pair count that a zipmap stores if it has 254 pairs or more.
 const UNCOUNTED_PAIRS: u8 = 0xfe;
 
-/// Adds the entries of a ziplist.
+/// Appends the entries of a ziplist to `strings`. Returns `None` if the ziplist is malformed.
 pub(super) fn read_ziplist(ziplist: &[u8], strings: &mut Strings) -> Option<()> {
     let (length, rest) = ziplist.split_first_chunk()?;
     let (last, rest) = rest.split_first_chunk()?;
@@ -30,9 +31,9 @@ pub(super) fn read_ziplist(ziplist: &[u8], strings: &mut Strings) -> Option<()> 
     }
     let (mut entries, mut before, mut start) = (0, 0, ZIPLIST_HEADER_BYTES);
     while !rest.is_empty() {
-        let (told, behind) = read_length(rest)?;
+        let (previous_len, behind) = read_length(rest)?;
         let (entry, behind) = read_entry(behind)?;
-        if told != before {
+        if previous_len != before {
             return None;
         }
         entry.append_to(strings)?;
@@ -42,12 +43,12 @@ pub(super) fn read_ziplist(ziplist: &[u8], strings: &mut Strings) -> Option<()> 
         entries += 1;
     }
     let counted = usize::from(u16::from_le_bytes(*counted));
-    let right =
+    let is_valid =
         u32::from_le_bytes(*last) as usize == start && (counted == entries || counted == UNCOUNTED);
-    right.then_some(())
+    is_valid.then_some(())
 }
 
-/// A length of one byte, or of four behind a mark.
+/// Reads a length, which is either one byte, or the `LONG` marker and four bytes.
 fn read_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
     match bytes.split_first()? {
         (&END, _) => None,
@@ -59,7 +60,7 @@ fn read_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
     }
 }
 
-/// An entry of a ziplist, without the length before it.
+/// Reads a ziplist entry. `bytes` starts after the length of the previous entry.
 fn read_entry(bytes: &[u8]) -> Option<(PackedEntry<'_>, &[u8])> {
     let (&head, rest) = bytes.split_first()?;
     let width = match head {
@@ -90,7 +91,7 @@ fn read_entry(bytes: &[u8]) -> Option<(PackedEntry<'_>, &[u8])> {
     Some((PackedEntry::Integer(little_endian(integer)), rest))
 }
 
-/// Adds the keys and values of a zipmap.
+/// Appends the keys and values of a zipmap to `strings`. Returns `None` if the zipmap is malformed.
 pub(super) fn read_zipmap(zipmap: &[u8], strings: &mut Strings) -> Option<()> {
     let (&counted, rest) = zipmap.split_first()?;
     let (&end, mut rest) = rest.split_last()?;
@@ -106,6 +107,6 @@ pub(super) fn read_zipmap(zipmap: &[u8], strings: &mut Strings) -> Option<()> {
         rest = behind.get(usize::from(unused)..)?;
         pairs += 1;
     }
-    let right = end == END && (counted >= UNCOUNTED_PAIRS || usize::from(counted) == pairs);
-    right.then_some(())
+    let is_valid = end == END && (counted >= UNCOUNTED_PAIRS || usize::from(counted) == pairs);
+    is_valid.then_some(())
 }

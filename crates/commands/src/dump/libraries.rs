@@ -1,4 +1,4 @@
-//! The payload of `FUNCTION DUMP`, as Redis 7.0 has it: the text of each library behind a code.
+//! The `FUNCTION DUMP` payload of Redis 7.0: an opcode and the source text of each library.
 
 use super::BAD_DATA;
 use super::payload::{PayloadReader, PayloadWriter, VERSION, sealed};
@@ -6,10 +6,11 @@ use super::payload::{PayloadReader, PayloadWriter, VERSION, sealed};
 /// `RDB_OPCODE_FUNCTION2`.
 const LIBRARY: u8 = 0xf5;
 
-/// A library counts for at least so many bytes: it has a name and a function.
+/// The minimum size in bytes that a library counts towards the size limit. A valid library has at
+/// least a name and one function.
 const LIBRARY_BYTES_MIN: usize = 32;
 
-/// The payload of libraries with these texts.
+/// Encodes library sources as a payload.
 pub fn write_libraries<'a>(mut texts: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     let Some(first) = texts.next() else { return sealed(Vec::new(), VERSION) };
     let mut payload = PayloadWriter::new(LIBRARY, first.len());
@@ -21,10 +22,12 @@ pub fn write_libraries<'a>(mut texts: impl Iterator<Item = &'a [u8]>) -> Vec<u8>
     payload.finish()
 }
 
-/// The texts of the libraries in a payload.
+/// Decodes the library sources in a payload.
 ///
 /// # Errors
-/// For a client, when it is damaged or has more than `bytes_max` bytes of them.
+///
+/// Returns the error message for the client if the payload is corrupt, or if the sources exceed
+/// `bytes_max` bytes in total.
 pub fn read_libraries(payload: &[u8], mut bytes_max: usize) -> Result<Vec<Vec<u8>>, &'static str> {
     let (mut payload, mut texts) = (PayloadReader::open(payload)?, Vec::new());
     while let Some(code) = payload.byte() {

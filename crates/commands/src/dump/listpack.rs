@@ -1,18 +1,19 @@
-//! Listpacks: how Redis 7 writes small collections, and the blocks of lists and streams.
+//! Listpacks, the format in which Redis 7 serialises small collections and the nodes of lists and
+//! streams.
 //!
 //! ```text
-//! | bytes of the whole (4) | entries (2) | entry | .. | entry | ff |
+//! | total bytes (4) | entry count (2) | entry | .. | entry | ff |
 //! ```
 //!
-//! An entry is a head, its content, and the length of both, to be read backwards. The head says what
-//! follows:
+//! An entry consists of a header, the content, and their combined length, which allows backward
+//! traversal. The header gives the type:
 //!
 //! ```text
-//! 0iiiiiii                  an integer of seven bits
+//! 0iiiiiii                  a 7-bit unsigned integer
 //! 10nnnnnn                  a string of n bytes
-//! 110iiiii iiiiiiii         an integer of thirteen bits with a sign
+//! 110iiiii iiiiiiii         a 13-bit signed integer
 //! 1110nnnn nnnnnnnn         a string of n bytes
-//! f0                        a string, whose length takes four bytes
+//! f0                        a string with a four-byte length
 //! f1 f2 f3 f4               an integer of two, three, four or eight bytes
 //! ```
 
@@ -21,7 +22,8 @@ use quorate_store::packed::{DIGITS_MAX, Element};
 
 const HEADER_BYTES: usize = 6;
 const END: u8 = 0xff;
-/// The number of entries of a listpack with as many or more: then they are to be counted.
+/// The entry count that a listpack stores if it has 65,535 entries or more. The reader must then
+/// count the entries.
 const UNCOUNTED: usize = u16::MAX as usize;
 
 const STRING_6: u8 = 0x80;
@@ -33,7 +35,7 @@ const INTEGER_24: u8 = 0xf2;
 const INTEGER_32: u8 = 0xf3;
 const INTEGER_64: u8 = 0xf4;
 
-/// A listpack that is being written.
+/// A listpack builder.
 #[derive(Debug)]
 pub(super) struct Listpack {
     bytes: Vec<u8>,
@@ -47,24 +49,24 @@ impl Default for Listpack {
 }
 
 impl Listpack {
-    /// How many entries there are.
+    /// Returns the number of entries.
     pub(super) fn len(&self) -> usize {
         self.entries
     }
 
-    /// How many bytes it takes.
+    /// Returns the encoded size in bytes, including the terminator.
     pub(super) fn byte_len(&self) -> usize {
         self.bytes.len() + 1
     }
 
-    /// How many bytes an integer takes.
+    /// Returns the encoded size in bytes of an entry that holds `integer`.
     pub(super) fn integer_len(integer: i64) -> usize {
         let mut listpack = Listpack::default();
         listpack.push_integer(integer);
         listpack.bytes.len() - HEADER_BYTES
     }
 
-    /// Adds the entries of another one.
+    /// Appends the entries of `other`.
     pub(super) fn append(&mut self, other: &Listpack) {
         self.bytes.extend_from_slice(&other.bytes[HEADER_BYTES..]);
         self.entries += other.entries;
@@ -77,7 +79,7 @@ impl Listpack {
         }
     }
 
-    /// Bytes that do not read as an integer.
+    /// Appends a string entry. `bytes` must not parse as an integer.
     fn push_bytes(&mut self, bytes: &[u8]) {
         let start = self.bytes.len();
         match bytes.len() {
@@ -85,7 +87,7 @@ impl Listpack {
             length @ ..0x1000 => {
                 self.bytes.extend([STRING_12 | (length >> 8) as u8, length as u8]);
             }
-            // A string has 512 MiB at most.
+            // The length fits in a `u32`, because a string is at most 512 MiB.
             length => {
                 self.bytes.push(STRING_32);
                 self.bytes.extend((length as u32).to_le_bytes());
@@ -117,8 +119,8 @@ impl Listpack {
         self.end_entry(start);
     }
 
-    /// Writes how long the entry is that begins at `start`: seven bits a byte, the highest first, all
-    /// but the first with their highest bit set.
+    /// Appends the trailing length of the entry that begins at `start`. The length uses seven bits
+    /// per byte, most significant first. Every byte except the first has its high bit set.
     fn end_entry(&mut self, start: usize) {
         let length = self.bytes.len() - start;
         let width = back_width(length);
@@ -129,7 +131,7 @@ impl Listpack {
         self.entries += 1;
     }
 
-    /// The listpack's bytes.
+    /// Completes the header and returns the encoded listpack.
     pub(super) fn finish(mut self) -> Vec<u8> {
         self.bytes.push(END);
         let length = self.bytes.len() as u32;
@@ -140,8 +142,8 @@ impl Listpack {
     }
 }
 
-/// How many bytes the length of an entry takes behind it. The bounds are Redis's, which are one less
-/// than they could be from two bytes on.
+/// Returns the size in bytes of an entry's trailing length. The thresholds match Redis's, which
+/// from two bytes upwards are one lower than necessary.
 fn back_width(length: usize) -> usize {
     match length {
         0..0x80 => 1,
@@ -152,7 +154,7 @@ fn back_width(length: usize) -> usize {
     }
 }
 
-/// An entry of a listpack or of an older form.
+/// An entry of a listpack or ziplist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PackedEntry<'a> {
     Bytes(&'a [u8]),
@@ -167,7 +169,7 @@ impl PackedEntry<'_> {
         }
     }
 
-    /// Appends what the entry holds.
+    /// Appends the entry's value to `strings`.
     pub(super) fn append_to(self, strings: &mut Strings) -> Option<()> {
         match self {
             PackedEntry::Bytes(bytes) => strings.push(bytes),
@@ -176,18 +178,18 @@ impl PackedEntry<'_> {
     }
 }
 
-/// The integer that these bytes are, the least first.
+/// Decodes a signed little-endian integer of up to eight bytes.
 pub(super) fn little_endian(bytes: &[u8]) -> i64 {
     let highest = bytes.last().map_or(0, |byte| *byte as i8 as i64);
     bytes.iter().rev().skip(1).fold(highest, |integer, byte| integer << 8 | i64::from(*byte))
 }
 
-/// The entries of a listpack whose header was found right.
+/// A reader of the entries of a listpack whose header has been validated.
 #[derive(Clone, Debug)]
 pub(super) struct ListpackEntries<'a> {
-    /// From the next entry up to the end's mark.
+    /// The unread bytes, excluding the terminator.
     rest: &'a [u8],
-    /// How many there are, if the header says so.
+    /// The entry count from the header, or `None` if the count was too large to store.
     counted: Option<usize>,
     read: usize,
 }
@@ -203,7 +205,7 @@ impl<'a> ListpackEntries<'a> {
         whole.then_some(ListpackEntries { rest, counted, read: 0 })
     }
 
-    /// The next entry; nothing if what comes is none.
+    /// Reads the next entry. Returns `None` if it is missing or malformed.
     pub(super) fn entry(&mut self) -> Option<PackedEntry<'a>> {
         let (&head, behind) = self.rest.split_first()?;
         let string = |head_bytes: usize, length: usize| {
@@ -219,7 +221,7 @@ impl<'a> ListpackEntries<'a> {
             STRING_6..INTEGER_13 => string(1, usize::from(head & 0x3f))?,
             INTEGER_13..STRING_12 => {
                 let bits = u16::from(head & 0x1f) << 8 | u16::from(*behind.first()?);
-                // The thirteenth bit is the sign.
+                // Sign-extend from 13 bits.
                 (PackedEntry::Integer(i64::from((bits << 3) as i16 >> 3)), 2)
             }
             STRING_12..STRING_32 => {
@@ -234,8 +236,9 @@ impl<'a> ListpackEntries<'a> {
         };
         let (back, rest) = self.rest[length..].split_at_checked(back_width(length))?;
         let marks = back.iter().enumerate().all(|(at, byte)| (byte >> 7 == 1) == (at > 0));
-        let told = back.iter().fold(0, |told, byte| told << 7 | usize::from(byte & 0x7f));
-        if !marks || told != length {
+        let stored_len =
+            back.iter().fold(0, |stored_len, byte| stored_len << 7 | usize::from(byte & 0x7f));
+        if !marks || stored_len != length {
             return None;
         }
         self.rest = rest;
@@ -243,15 +246,16 @@ impl<'a> ListpackEntries<'a> {
         Some(entry)
     }
 
-    /// The next entry, which has to be an integer.
+    /// Reads the next entry as an integer. Returns `None` if it is not one.
     pub(super) fn integer(&mut self) -> Option<i64> {
         self.entry()?.integer()
     }
 
-    /// Whether all entries were read; nothing if there are fewer or more than the header says.
+    /// Returns whether all entries have been read. At the end, returns `None` if their number
+    /// differs from the count in the header.
     pub(super) fn ended(&self) -> Option<bool> {
         let ended = self.rest.is_empty();
-        let right = self.counted.is_none_or(|counted| !ended || counted == self.read);
-        right.then_some(ended)
+        let is_valid = self.counted.is_none_or(|counted| !ended || counted == self.read);
+        is_valid.then_some(ended)
     }
 }

@@ -1,44 +1,45 @@
-//! LZF (Lehmann's): how payloads hold long strings.
+//! Marc Lehmann's LZF compression, which payloads use for long strings.
 //!
 //! ```text
-//! 000nnnnn                     n + 1 bytes follow as they are
-//! nnnooooo oooooooo            n + 2 bytes again, from o + 1 bytes back
-//! 111ooooo nnnnnnnn oooooooo   n + 9 bytes again
+//! 000nnnnn                     n + 1 literal bytes follow
+//! nnnooooo oooooooo            copy n + 2 bytes from o + 1 bytes back
+//! 111ooooo nnnnnnnn oooooooo   copy n + 9 bytes from o + 1 bytes back
 //! ```
 //!
-//! Any choice of references unpacks to the same bytes. Here the choice is that of Redis, so that its
-//! payloads and ours are equal: of earlier places that begin with the same three bytes only the last
-//! one with their hash is known, and of a run that is referred to only the ends are remembered.
+//! Any choice of back-references decompresses to the same bytes. This compressor makes the same
+//! choices as Redis, so that both produce identical payloads. It remembers only the latest position
+//! for each three-byte hash, and indexes only the start and the last two positions of a match.
 
-/// References go back by no more than this.
+/// The maximum distance of a back-reference in bytes.
 const BACK_MAX: usize = 1 << 13;
-/// The longest reference.
+/// The maximum length of a back-reference in bytes.
 const RUN_MAX: usize = 264;
-/// The most bytes that follow one control byte as they are.
+/// The maximum number of literal bytes after one control byte.
 const LITERALS_MAX: usize = 32;
-/// Bits of the hash of three bytes.
+/// The width in bits of the three-byte hash.
 const HASH_BITS: u32 = 16;
-/// By so much a string has to get shorter.
+/// The minimum number of bytes that compression must save.
 const SAVED_MIN: usize = 4;
 
-/// Compresses strings, one after the other.
+/// An LZF compressor that reuses its hash table across strings.
 #[derive(Debug, Default)]
 pub(super) struct Compressor {
-    /// By the hash of three bytes: the last place where they began, counted from the first string's
-    /// beginning on. So places in earlier strings are told apart without clearing the table.
-    places: Vec<u32>,
-    /// Where the present string begins, by that count.
+    /// The latest position of each three-byte hash. Positions are offsets into the concatenation of
+    /// all inputs, so entries from earlier strings can be recognised without clearing the table.
+    positions: Vec<u32>,
+    /// The offset of the current string in the concatenation of all inputs.
     base: u32,
 }
 
 impl Compressor {
-    /// Appends `input` compressed, unless that saves nothing: then nothing is appended.
-    pub(super) fn pack(&mut self, input: &[u8], out: &mut Vec<u8>) -> bool {
+    /// Appends the compressed `input` to `out`. Returns `false` and appends nothing if compression
+    /// saves too little.
+    pub(super) fn compress(&mut self, input: &[u8], out: &mut Vec<u8>) -> bool {
         let before = out.len();
         let Ok(length) = u32::try_from(input.len()) else { return false };
-        if self.places.is_empty() || self.base.checked_add(length).is_none() {
-            // A place of 0 is none: Redis never refers to a string's first byte.
-            self.places = vec![0; 1 << HASH_BITS];
+        if self.positions.is_empty() || self.base.checked_add(length).is_none() {
+            // Position 0 means no entry. Redis also never refers to a string's first byte.
+            self.positions = vec![0; 1 << HASH_BITS];
             self.base = 0;
         }
         let packed = self.append(input, out).is_some();
@@ -49,26 +50,27 @@ impl Compressor {
         packed
     }
 
-    /// Notes that three bytes begin at `at`, and returns where they may have begun before.
-    fn note(&mut self, input: &[u8], at: usize) -> Option<usize> {
+    /// Indexes the three bytes at `at`, and returns the previous position with the same hash in
+    /// this string.
+    fn index_position(&mut self, input: &[u8], at: usize) -> Option<usize> {
         let [one, two, three] = *input.get(at..)?.first_chunk()?;
         let bytes = u32::from_be_bytes([0, one, two, three]);
         let hash = (bytes >> 8).wrapping_sub(bytes.wrapping_mul(5)) as u16;
-        let slot = self.places.get_mut(usize::from(hash))?;
+        let slot = self.positions.get_mut(usize::from(hash))?;
         let earlier = std::mem::replace(slot, self.base + at as u32);
         earlier.checked_sub(self.base).filter(|place| *place > 0).map(|place| place as usize)
     }
 
-    /// Nothing if it gets too long. Room is reckoned as Redis does, so that both give up at the same
-    /// strings.
+    /// Compresses `input` into `out`, or returns `None` if the output gets too long. The size
+    /// checks match Redis's, so both give up on the same strings.
     fn append(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<()> {
         let room = out.len() + input.len().checked_sub(SAVED_MIN).filter(|room| *room > 0)?;
-        // What lies before `at` and is not written yet.
+        // The number of literal bytes before `at` that have not been written yet.
         let mut literals = 0;
         let mut at = 0;
         while at + 2 < input.len() {
-            let place = self.note(input, at);
-            let run = place.map_or(0, |place| common(input, place, at));
+            let place = self.index_position(input, at);
+            let run = place.map_or(0, |place| match_len(input, place, at));
             if run == 0 {
                 if out.len() + 1 + literals >= room {
                     return None;
@@ -94,8 +96,8 @@ impl Compressor {
             out.push(back as u8);
             at += run;
             if at + 2 < input.len() {
-                self.note(input, at - 2);
-                self.note(input, at - 1);
+                self.index_position(input, at - 2);
+                self.index_position(input, at - 1);
             }
         }
         if out.len() + 1 + literals + 3 > room {
@@ -109,7 +111,7 @@ impl Compressor {
     }
 }
 
-/// Appends the last `count` bytes of `input` as they are.
+/// Appends the last `count` bytes of `input` as a literal run.
 fn append_literals(input: &[u8], count: usize, out: &mut Vec<u8>) {
     if count > 0 {
         out.push((count - 1) as u8);
@@ -117,13 +119,14 @@ fn append_literals(input: &[u8], count: usize, out: &mut Vec<u8>) {
     }
 }
 
-/// How many bytes at `at` a reference to `place` stands for; 0 if there is to be none.
-fn common(input: &[u8], place: usize, at: usize) -> usize {
+/// Returns the length of the match between `place` and `at`, or 0 if no back-reference is possible.
+fn match_len(input: &[u8], place: usize, at: usize) -> usize {
     let left = input.len() - at;
     if at - place > BACK_MAX || input[place..place + 3] != input[at..at + 3] {
         return 0;
     }
-    // The last two bytes are left out, unless the first nineteen are compared in one go.
+    // As in Redis, a match excludes the last two bytes of the input, unless its unrolled loop
+    // compares the first 19 bytes at once.
     let longest = match left - 2 {
         few @ ..=16 => few.max(3),
         many => many.clamp(19, RUN_MAX),
@@ -132,8 +135,9 @@ fn common(input: &[u8], place: usize, at: usize) -> usize {
     same.take_while(|(one, other)| one == other).count()
 }
 
-/// Appends what `packed` stands for, which is `length` bytes.
-pub(super) fn unpack(mut packed: &[u8], length: usize, out: &mut Vec<u8>) -> Option<()> {
+/// Decompresses `packed` and appends the result to `out`. Returns `None` if the data is corrupt or
+/// the result is not exactly `length` bytes.
+pub(super) fn decompress(mut packed: &[u8], length: usize, out: &mut Vec<u8>) -> Option<()> {
     let base = out.len();
     while let Some((&control, rest)) = packed.split_first() {
         packed = rest;
@@ -153,7 +157,8 @@ pub(super) fn unpack(mut packed: &[u8], length: usize, out: &mut Vec<u8>) -> Opt
             packed = rest;
             let back = ((control & 31) << 8 | usize::from(low)) + 1;
             let start = out.len().checked_sub(back).filter(|start| *start >= base)?;
-            // The run may reach into what it writes: then it repeats what there is.
+            // A back-reference may overlap its own output, in which case the available bytes
+            // repeat.
             let end = out.len() + run + 2;
             while out.len() < end {
                 let more = (out.len() - start).min(end - out.len());

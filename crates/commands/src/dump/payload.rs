@@ -1,27 +1,28 @@
-//! What payloads are made of: lengths and strings behind a type, and a footer.
+//! The framing of `DUMP` payloads, and their encoding of lengths and strings.
 //!
 //! ```text
-//! | type | value .. | version (2) | CRC-64 of all before (8) |
+//! | type | value .. | version (2) | CRC-64 of the preceding bytes (8) |
 //! ```
 //!
-//! A length is written by its first byte: six bits of it, fourteen bits, or 32 or 64 that follow. In its
-//! place there may be a code that says how the string is packed: as an integer, or compressed
-//! ([`lzf`](super::lzf)). Strings are written as Redis does: what reads as an integer of 32 bits is
-//! one, and what is longer than twenty bytes is compressed if that saves some.
+//! The first byte of a length selects its size: 6, 14, 32 or 64 bits. For a string, that byte may
+//! instead mark an integer or compressed data ([`lzf`](super::lzf)). As in Redis, a string that
+//! parses as a 32-bit integer is written as an integer, and a string longer than 20 bytes is
+//! compressed if that saves space.
 
 use super::crc64::crc64;
-use super::lzf::{Compressor, unpack};
+use super::lzf::{Compressor, decompress};
 use super::{BAD_FOOTER, RESTORED_BYTES_MAX};
 use quorate_store::number::parse_int;
 use std::borrow::Cow;
 
-/// The version of the layout that is written: that of Redis 7.0.
+/// The RDB version of written payloads, which is that of Redis 7.0.
 pub(super) const VERSION: u16 = 10;
-/// The version that brought hashes whose fields expire, which are written so: that of Redis 7.4.
+/// The RDB version of Redis 7.4, which introduced hash field expiry. Only hashes with expiring
+/// fields are written with it.
 pub(super) const VERSION_WITH_EXPIRY: u16 = 12;
-/// The newest version that is read.
+/// The newest RDB version that can be read.
 const VERSION_MAX: u16 = VERSION_WITH_EXPIRY;
-/// Version and checksum.
+/// The size in bytes of the version and the checksum.
 const FOOTER_BYTES: usize = 10;
 
 const LENGTH_14: u8 = 0x40;
@@ -32,12 +33,12 @@ const INTEGER_16: u8 = 0xc1;
 const INTEGER_32: u8 = 0xc2;
 const COMPRESSED: u8 = 0xc3;
 
-/// The longest text that is looked at for an integer.
+/// The maximum length in bytes of a string that is considered for integer encoding.
 const INTEGER_TEXT_MAX: usize = 11;
 /// Strings up to this length are never compressed.
 const PLAIN_MAX: usize = 20;
 
-/// A payload that is being written.
+/// A payload builder.
 #[derive(Debug)]
 pub(super) struct PayloadWriter {
     bytes: Vec<u8>,
@@ -45,19 +46,19 @@ pub(super) struct PayloadWriter {
 }
 
 impl PayloadWriter {
-    /// A payload of this type, whose value takes about so many bytes.
+    /// Starts a payload of type `code`, reserving space for a value of `capacity` bytes.
     pub(super) fn new(code: u8, capacity: usize) -> PayloadWriter {
         let mut bytes = Vec::with_capacity(capacity + FOOTER_BYTES + 6);
         bytes.push(code);
         PayloadWriter { bytes, compressor: Compressor::default() }
     }
 
-    /// Bytes as they are.
+    /// Appends bytes without encoding them.
     pub(super) fn raw(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// What is appended to the bytes that are there.
+    /// Lets `write` append directly to the payload buffer.
     pub(super) fn append(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         write(&mut self.bytes);
     }
@@ -79,7 +80,7 @@ impl PayloadWriter {
         }
     }
 
-    /// A string, in the form that Redis gives it.
+    /// Appends a string in the encoding that Redis would choose: integer, compressed or plain.
     pub(super) fn string(&mut self, string: &[u8]) {
         let integer = if string.len() <= INTEGER_TEXT_MAX { parse_int(string) } else { None };
         if let Some(integer) = integer.and_then(|integer| i32::try_from(integer).ok()) {
@@ -93,7 +94,7 @@ impl PayloadWriter {
         }
         if string.len() > PLAIN_MAX {
             let mut packed = Vec::new();
-            if self.compressor.pack(string, &mut packed) {
+            if self.compressor.compress(string, &mut packed) {
                 self.bytes.push(COMPRESSED);
                 self.length(packed.len() as u64);
                 self.length(string.len() as u64);
@@ -104,7 +105,7 @@ impl PayloadWriter {
         self.raw(string);
     }
 
-    /// The whole payload.
+    /// Appends the footer and returns the payload.
     pub(super) fn finish(self) -> Vec<u8> {
         self.finish_as(VERSION)
     }
@@ -114,7 +115,7 @@ impl PayloadWriter {
     }
 }
 
-/// A payload of this version, given all but its footer.
+/// Appends the footer, which consists of `version` and the checksum, to a payload body.
 pub fn sealed(mut bytes: Vec<u8>, version: u16) -> Vec<u8> {
     bytes.extend_from_slice(&version.to_le_bytes());
     let crc = crc64(&bytes);
@@ -122,30 +123,30 @@ pub fn sealed(mut bytes: Vec<u8>, version: u16) -> Vec<u8> {
     bytes
 }
 
-/// What is left of a payload.
+/// A cursor over the unread part of a payload.
 #[derive(Debug)]
 pub(super) struct PayloadReader<'a> {
     rest: &'a [u8],
-    /// How many bytes compressed strings may still unpack to.
-    room: usize,
+    /// The remaining budget for decompressed output, in bytes.
+    budget: usize,
 }
 
 impl<'a> PayloadReader<'a> {
-    /// A whole payload, without its footer once that was found right.
+    /// Validates a payload's footer and returns a reader for its body.
     pub(super) fn open(payload: &'a [u8]) -> Result<PayloadReader<'a>, &'static str> {
         let (summed, crc) = payload.split_last_chunk::<8>().ok_or(BAD_FOOTER)?;
         let (rest, version) = summed.split_last_chunk::<2>().ok_or(BAD_FOOTER)?;
-        let right = u16::from_le_bytes(*version) <= VERSION_MAX
+        let is_valid = u16::from_le_bytes(*version) <= VERSION_MAX
             && u64::from_le_bytes(*crc) == crc64(summed);
-        if right { Ok(PayloadReader::new(rest)) } else { Err(BAD_FOOTER) }
+        if is_valid { Ok(PayloadReader::new(rest)) } else { Err(BAD_FOOTER) }
     }
 
-    /// Bytes of which a payload is made.
+    /// Creates a reader over `rest` without validating a footer.
     pub(super) fn new(rest: &'a [u8]) -> PayloadReader<'a> {
-        PayloadReader { rest, room: RESTORED_BYTES_MAX }
+        PayloadReader { rest, budget: RESTORED_BYTES_MAX }
     }
 
-    /// All that is left.
+    /// Returns the unread bytes.
     pub(super) fn rest(&self) -> &'a [u8] {
         self.rest
     }
@@ -173,8 +174,8 @@ impl<'a> PayloadReader<'a> {
         self.length_after(first)
     }
 
-    /// How many elements follow, each of which takes `least` bytes or more: there is no use in
-    /// beginning with more than there can be.
+    /// Reads an element count, where each element takes at least `least` bytes. Returns `None` if
+    /// the rest of the payload is too short for that count.
     pub(super) fn count(&mut self, least: usize) -> Option<usize> {
         let count = usize::try_from(self.length()?).ok()?;
         (count.checked_mul(least)? <= self.rest.len()).then_some(count)
@@ -192,7 +193,8 @@ impl<'a> PayloadReader<'a> {
         }
     }
 
-    /// The next string. It is copied only if it lies there in another form.
+    /// Reads the next string. The result borrows from the payload unless the string is
+    /// integer-encoded or compressed.
     pub(super) fn string(&mut self) -> Option<Cow<'a, [u8]>> {
         match self.rest.first()? {
             INTEGER_8..=COMPRESSED => {
@@ -207,7 +209,7 @@ impl<'a> PayloadReader<'a> {
         }
     }
 
-    /// Appends the next string.
+    /// Decodes the next string and appends it to `out`.
     pub(super) fn append_string(&mut self, out: &mut Vec<u8>) -> Option<()> {
         let first = self.byte()?;
         let integer = match first {
@@ -218,8 +220,8 @@ impl<'a> PayloadReader<'a> {
                 let (packed, length) = (self.length()?, self.length()?);
                 let packed = self.take(usize::try_from(packed).ok()?)?;
                 let length = usize::try_from(length).ok()?;
-                self.room = self.room.checked_sub(length)?;
-                return unpack(packed, length, out);
+                self.budget = self.budget.checked_sub(length)?;
+                return decompress(packed, length, out);
             }
             _ => {
                 let length = usize::try_from(self.length_after(first)?).ok()?;
@@ -231,7 +233,8 @@ impl<'a> PayloadReader<'a> {
         Some(())
     }
 
-    /// Goes past the next string, and tells how long it is once it is unpacked.
+    /// Skips the next string and returns its decompressed length. For an integer, returns the
+    /// encoded width.
     pub(super) fn skip_string(&mut self) -> Option<usize> {
         let width = match self.byte()? {
             INTEGER_8 => 1,

@@ -1,13 +1,14 @@
-//! Streams in payloads: blocks of entries, then what the stream knows, then its groups.
+//! The payload format of streams: blocks of entries, then the stream's metadata, then its consumer
+//! groups.
 //!
-//! A block is a listpack under the id of its first entry. It begins with the number of entries and of
-//! deleted ones, and the names of the first entry's fields; other entries with the same fields leave
-//! them out. Ids are written as differences from the block's.
+//! A block is a listpack, keyed by the id of its first entry. It begins with the counts of live and
+//! deleted entries and the field names of the first entry. Entries with the same fields omit the
+//! names. Entry ids are stored as deltas from the block's id.
 //!
 //! ```text
 //! block  | entries | deleted | fields | field | .. | 0 | entry | .. |
-//! entry  | flags | milliseconds | sequence | value | .. | elements before |                 same fields
-//!        | flags | milliseconds | sequence | fields | field | value | .. | elements before |
+//! entry  | flags | milliseconds | sequence | value | .. | element count |                 same fields
+//!        | flags | milliseconds | sequence | fields | field | value | .. | element count |
 //! ```
 
 use super::code;
@@ -22,44 +23,45 @@ use quorate_store::stream::{
     ConsumerNumber, Delivery, EntryFields, EntryId, GroupRef, Stream, StreamEntry,
 };
 
-/// An entry was deleted, and only its place is left.
+/// The flag of a deleted entry that still occupies space in its block.
 const DELETED: i64 = 1;
-/// An entry has the fields of its block's first.
+/// The flag of an entry that has the same fields as the first entry of its block.
 const SAME_FIELDS: i64 = 2;
-/// What a group has read, if that is not known.
+/// The value of a group's entries-read counter when the count is unknown.
 const UNKNOWN: u64 = u64::MAX;
-/// The longest block of entries that Redis makes, if it is told of no other limit.
+/// Redis's hard limit on the size of a block in bytes, which applies when no lower limit is
+/// configured.
 const BLOCK_BYTES_MAX: usize = 1 << 30;
 
-/// A stream out of a payload.
+/// A stream decoded from a payload.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DumpedStream {
-    /// The entries' ids, which ascend, and where each entry's fields end.
+    /// The entries in ascending order: each id, and the index in `fields` at which the entry ends.
     pub entries: Vec<(EntryId, u32)>,
-    /// All entries' fields and values, in turn.
+    /// The alternating fields and values of all entries.
     pub fields: Strings,
-    /// The last id that was given.
+    /// The last generated id.
     pub last: EntryId,
     /// The greatest id of a deleted entry.
     pub max_deleted: EntryId,
-    /// How many entries were ever added.
+    /// The number of entries ever added.
     pub added: u64,
-    /// The groups of consumers.
+    /// The consumer groups.
     pub groups: Vec<DumpedGroup>,
 }
 
-/// A group of consumers.
+/// A consumer group decoded from a payload.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DumpedGroup {
-    /// Its name.
+    /// The group's name.
     pub name: Vec<u8>,
-    /// The last id that it was given.
+    /// The id of the last entry delivered to the group.
     pub last: EntryId,
-    /// How many entries it has read, if that is known.
+    /// The number of entries that the group has read, if known.
     pub read: Option<u64>,
-    /// What was delivered and not acknowledged, by id.
+    /// The delivered but unacknowledged entries, sorted by id.
     pub pending: Vec<DumpedPending>,
-    /// Its consumers, by name.
+    /// The group's consumers, in payload order.
     pub consumers: Vec<DumpedConsumer>,
 }
 
@@ -68,25 +70,26 @@ pub(crate) struct DumpedGroup {
 pub(crate) struct DumpedPending {
     /// The entry's id.
     pub id: EntryId,
-    /// Whose it is, as an index of the group's consumers.
+    /// The owner, as an index into the group's consumers.
     pub consumer: u32,
-    /// When it was delivered last, in milliseconds.
+    /// The Unix time of the last delivery, in milliseconds.
     pub delivered: u64,
-    /// How often it was delivered.
+    /// The number of deliveries.
     pub deliveries: u64,
 }
 
-/// A consumer.
+/// A consumer decoded from a payload.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DumpedConsumer {
-    /// Its name.
+    /// The consumer's name.
     pub name: Vec<u8>,
-    /// When it asked last, in milliseconds.
+    /// The Unix time of the consumer's last request, in milliseconds.
     pub seen: u64,
 }
 
 impl DumpedStream {
-    /// The stream; nothing if two groups or consumers have one name.
+    /// Builds the stream. Returns `None` if a group name, or a consumer name within a group, is
+    /// duplicated.
     pub(super) fn build(&self) -> Option<Stream> {
         let mut stream = Stream::new();
         let strings = |at: usize| self.fields.get(at).unwrap_or_default();
@@ -118,7 +121,7 @@ impl DumpedStream {
     }
 }
 
-/// The entries of a stream that is being written, in blocks as `XADD` of Redis fills them.
+/// A writer that splits a stream's entries into blocks as Redis's `XADD` would.
 #[derive(Debug)]
 struct BlocksWriter {
     /// `stream-node-max-bytes` and `stream-node-max-entries`; 0 is no limit.
@@ -127,13 +130,13 @@ struct BlocksWriter {
     open: Option<OpenBlock>,
 }
 
-/// The block that entries go to.
+/// The block that is currently being filled.
 #[derive(Debug)]
 struct OpenBlock {
     first: EntryId,
-    /// The fields of its first entry.
+    /// The field names of the block's first entry.
     fields: Vec<Vec<u8>>,
-    /// What lies behind the number of entries.
+    /// The block's content after the leading entry count.
     body: Listpack,
     entries: usize,
 }
@@ -149,8 +152,8 @@ impl OpenBlock {
         OpenBlock { first: id, fields, body, entries: 0 }
     }
 
-    /// Whether an entry of so many bytes goes into it.
-    fn takes(&self, bytes: usize, (bytes_max, entries_max): (usize, usize)) -> bool {
+    /// Returns whether an entry of `bytes` bytes fits within the block's limits.
+    fn fits(&self, bytes: usize, (bytes_max, entries_max): (usize, usize)) -> bool {
         let bytes_max = if bytes_max == 0 { BLOCK_BYTES_MAX } else { bytes_max };
         let own = self.body.byte_len() + Listpack::integer_len(self.entries as i64);
         own + bytes < bytes_max.min(BLOCK_BYTES_MAX)
@@ -173,7 +176,7 @@ impl OpenBlock {
             }
             self.body.push(Element::new(value));
         }
-        self.body.push_integer(elements_before(pairs, same));
+        self.body.push_integer(element_count(pairs, same));
         self.entries += 1;
     }
 
@@ -185,16 +188,18 @@ impl OpenBlock {
     }
 }
 
-/// How many elements an entry has before the one that says so.
-fn elements_before(pairs: usize, same: bool) -> i64 {
-    // Flags and id; and if they are told, the fields and their number.
+/// Returns the number of listpack elements in an entry, excluding the trailing element that stores
+/// this number.
+fn element_count(pairs: usize, same: bool) -> i64 {
+    // The flags, the two id parts and the values, plus the field count and names if they are
+    // stored.
     (if same { 3 + pairs } else { 4 + 2 * pairs }) as i64
 }
 
 impl BlocksWriter {
     fn push(&mut self, entry: StreamEntry<'_>) {
         let bytes = entry.fields.clone().map(|(field, value)| field.len() + value.len()).sum();
-        if self.open.as_ref().is_some_and(|block| !block.takes(bytes, self.limits)) {
+        if self.open.as_ref().is_some_and(|block| !block.fits(bytes, self.limits)) {
             self.blocks.extend(self.open.take().map(OpenBlock::finish));
         }
         let fresh = || OpenBlock::new(entry.id, entry.fields.clone());
@@ -202,7 +207,7 @@ impl BlocksWriter {
     }
 }
 
-/// The payload of a stream.
+/// Serialises a stream.
 pub(super) fn dump_stream(stream: &Stream, thresholds: Thresholds) -> Vec<u8> {
     let limits = (thresholds.stream_block_bytes, thresholds.stream_block_entries);
     let mut writer = BlocksWriter { limits, blocks: Vec::new(), open: None };
@@ -226,7 +231,7 @@ pub(super) fn dump_stream(stream: &Stream, thresholds: Thresholds) -> Vec<u8> {
     payload.finish()
 }
 
-/// An id as a key, whose order is that of the ids.
+/// Encodes an id in big-endian form, so that byte order equals id order.
 fn id_bytes(id: EntryId) -> [u8; 16] {
     (u128::from(id.ms) << 64 | u128::from(id.seq)).to_be_bytes()
 }
@@ -242,7 +247,7 @@ fn write_id(payload: &mut PayloadWriter, id: EntryId) {
 }
 
 fn write_group(payload: &mut PayloadWriter, group: GroupRef<'_>) {
-    let facts = group.facts();
+    let facts = group.state();
     payload.string(group.name());
     write_id(payload, facts.last);
     payload.length(facts.read.unwrap_or(UNKNOWN));
@@ -261,18 +266,18 @@ fn write_group(payload: &mut PayloadWriter, group: GroupRef<'_>) {
     }
 }
 
-/// What a version of the layout tells of a stream.
+/// The version of the stream format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum StreamLayout {
-    /// Redis 5.
+    /// The original format of Redis 5.
     First,
-    /// Redis 7.0: with all that was ever added and read.
+    /// The Redis 7.0 format, which adds the entries-added and entries-read counters.
     Counted,
-    /// Redis 7.2: with the times at which consumers were given something.
+    /// The Redis 7.2 format, which adds the time of each consumer's last delivery.
     Active,
 }
 
-/// The stream that a payload goes on with.
+/// Reads a stream from the payload. Returns `None` if it is malformed.
 pub(super) fn read_stream(
     payload: &mut PayloadReader<'_>,
     layout: StreamLayout,
@@ -287,15 +292,15 @@ pub(super) fn read_stream(
     stream.last = read_id(payload)?;
     stream.added = entries;
     if layout >= StreamLayout::Counted {
-        // The id of the first entry, which is known.
+        // Skip the id of the first entry, which can be derived from the entries.
         read_id(payload)?;
         stream.max_deleted = read_id(payload)?;
         stream.added = payload.length()?;
     }
     let last = stream.entries.last().map_or(EntryId::MIN, |entry| entry.0);
     // `max_deleted` may exceed `last`: XSETID can lower the last id after an XDEL.
-    let told = counted && last <= stream.last;
-    if !told || stream.added < entries || i64::try_from(stream.added).is_err() {
+    let is_consistent = counted && last <= stream.last;
+    if !is_consistent || stream.added < entries || i64::try_from(stream.added).is_err() {
         return None;
     }
     for _ in 0..payload.count(5)? {
@@ -309,8 +314,9 @@ fn read_id(payload: &mut PayloadReader<'_>) -> Option<EntryId> {
     Some(EntryId { ms: payload.length()?, seq: payload.length()? })
 }
 
-/// A moment in milliseconds. Redis lets clients name one before 1970.
-fn read_moment(payload: &mut PayloadReader<'_>) -> Option<u64> {
+/// Reads a Unix time in milliseconds. Redis lets clients set a time before 1970, which is read as
+/// 0.
+fn read_time(payload: &mut PayloadReader<'_>) -> Option<u64> {
     Some(u64::try_from(i64::from_le_bytes(payload.array()?)).unwrap_or(0))
 }
 
@@ -335,7 +341,7 @@ fn read_group(
     let mut pending = Vec::new();
     for _ in 0..payload.count(25)? {
         let id = read_id_bytes(&payload.array::<16>()?)?;
-        let (delivered, deliveries) = (read_moment(payload)?, payload.length()?);
+        let (delivered, deliveries) = (read_time(payload)?, payload.length()?);
         if pending.last().is_some_and(|before: &DumpedPending| before.id >= id) {
             return None;
         }
@@ -344,10 +350,10 @@ fn read_group(
     let mut consumers = Vec::new();
     for consumer in 0..payload.count(10)? {
         let name = read_name(payload)?;
-        let seen = read_moment(payload)?;
+        let seen = read_time(payload)?;
         if layout == StreamLayout::Active {
-            // When it was given something last, which is not kept.
-            read_moment(payload)?;
+            // Skip the time of the consumer's last delivery, which Quorate does not store.
+            read_time(payload)?;
         }
         for _ in 0..payload.count(16)? {
             let id = read_id_bytes(&payload.array::<16>()?)?;
@@ -365,8 +371,9 @@ fn read_group(
 }
 
 impl DumpedStream {
-    /// How many entries were added up to this id, in a stream of which nothing was ever deleted; if
-    /// that can be told as Redis does it, without a walk.
+    /// Returns the number of entries added up to and including `id`, assuming that none was
+    /// deleted. As in Redis, returns `None` if the count would require a scan or `id` is beyond the
+    /// last id.
     fn entries_up_to(&self, id: EntryId) -> Option<u64> {
         let first = self.entries.first().map_or(EntryId::MIN, |entry| entry.0);
         match id {
@@ -380,12 +387,12 @@ impl DumpedStream {
     }
 }
 
-/// Adds the entries of a block.
+/// Appends the live entries of a block to `stream`. Returns `None` if the block is malformed.
 fn read_block(first: EntryId, block: &[u8], stream: &mut DumpedStream) -> Option<()> {
     let mut block = ListpackEntries::new(block)?;
     let (live, deleted) = (block.integer()?, block.integer()?);
     let shared = read_number(&mut block)?;
-    // The fields are read again for each entry that leaves them out.
+    // Save the position of the shared field names, which are reread for each entry that omits them.
     let fields = block.clone();
     for _ in 0..shared {
         block.entry()?;
@@ -406,7 +413,7 @@ fn read_block(first: EntryId, block: &[u8], stream: &mut DumpedStream) -> Option
         }
         let same = flags & SAME_FIELDS != 0;
         let pairs = if same { shared } else { read_number(&mut block)? };
-        // Nothing of a deleted entry is kept.
+        // A deleted entry is parsed but not stored.
         let mut kept = (flags & DELETED == 0).then_some(&mut stream.fields);
         let mut fields = fields.clone();
         for _ in 0..pairs {
@@ -417,7 +424,7 @@ fn read_block(first: EntryId, block: &[u8], stream: &mut DumpedStream) -> Option
                 value.append_to(strings)?;
             }
         }
-        if block.integer()? != elements_before(pairs, same) {
+        if block.integer()? != element_count(pairs, same) {
             return None;
         }
         if flags & DELETED != 0 {

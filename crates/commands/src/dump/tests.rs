@@ -13,7 +13,7 @@ use quorate_store::stream::EntryId;
 use quorate_store::tables::{Access, KeyHasher, KeyRef, Tables};
 use quorate_store::value::ValueBuf;
 
-/// Reads a value without its footer.
+/// Decodes a payload that has no footer.
 fn read(body: &[u8]) -> Option<Dumped> {
     let mut payload = PayloadReader::new(body);
     payload.byte().and_then(|code| Dumped::read(code, &mut payload))
@@ -44,7 +44,7 @@ fn dump_integers(integers: impl IntoIterator<Item = i64>) -> Vec<u8> {
     write::dump_integers(IntSet::new(&bytes))
 }
 
-/// Fields that are their own values, and when they expire.
+/// Serialises a hash from triples of field, value and expiry time (0 for no expiry).
 fn dump_expiring<T: AsRef<[u8]>>(fields: &[(T, T, u64)]) -> Vec<u8> {
     let fields = || {
         fields.iter().map(|(name, value, moment)| Field {
@@ -60,7 +60,8 @@ const LONG: &str = "xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx
 const NUMBERS: [&str; 10] =
     ["", "a", "5", "-1", "100", "-5000", "70000", "-9000000", "3000000000000", LONG];
 
-/// What a real server said to `DUMP`, without the footer: by its version and the form of the value.
+/// `DUMP` replies from real Redis servers without their footers, labelled with the server version
+/// and the value's format.
 #[rustfmt::skip]
 const SAMPLES: &[(&str, &[u8])] = &[
     ("6.2 list", b"\x0e\x01\xc3<@z\x04z\x00\x00\x000 \x03\x00\x0a \x03\x1f\x02\x01a\x03\xf6\x02\xfe\xff\x03\xfed\x03\xc0x\xec\x04\xf0p\x11\x01\x05\xd0\xc0\xabv\xff\x06\xe0\x000\xef}\x01\xba\x02 '\x02@Fx\xe0;\x00\x01x\xff"),
@@ -79,7 +80,8 @@ const SAMPLES: &[(&str, &[u8])] = &[
     ("6.2 stream", b"\x0f\x01\x10\x00\x00\x00\x00\x00\x00\x00\x05\x00\x00\x00\x00\x00\x00\x00\x01\xc3@E@R\x12R\x00\x00\x00 \x00\x03\x01\x01\x01\x02\x01\x81f\x02\x81g\x02\x00 \x09\x00\x00 \x01\x06\x81v\x02\x81w\x02\x05`\x0d\x05\x01\x01\x82v2\x03`\x0e@(\x06\xdf\xff\x02\x01\x01\x81h \x04\x00\x06 (\x00\x03\xe0\x03\x0f\x01\x01\xff\x03\x08\x00\x01\x03grp\x00\x00\x01\x00\x00\x00\x00\x00\x00\x00\x05\x00\x00\x00\x00\x00\x00\x00\x01\x00h\xe5\xcf\x8b\x01\x00\x00\x03\x02\x03bob\x92\xaf\xb3\x89\xa2\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x00\x05\x00\x00\x00\x00\x00\x00\x00\x01\x04idle\x92\xaf\xb3\x89\xa2\x01\x00\x00\x00"),
     ("7.0 stream", b"\x13\x01\x10\x00\x00\x00\x00\x00\x00\x00\x05\x00\x00\x00\x00\x00\x00\x00\x01\xc3@E@R\x12R\x00\x00\x00 \x00\x03\x01\x01\x01\x02\x01\x81f\x02\x81g\x02\x00 \x09\x00\x00 \x01\x06\x81v\x02\x81w\x02\x05`\x0d\x05\x01\x01\x82v2\x03`\x0e@(\x06\xdf\xff\x02\x01\x01\x81h \x04\x00\x06 (\x00\x03\xe0\x03\x0f\x01\x01\xff\x03\x08\x00\x05\x01\x07\x00\x04\x01\x03grp\x00\x00\x81\xff\xff\xff\xff\xff\xff\xff\xff\x01\x00\x00\x00\x00\x00\x00\x00\x05\x00\x00\x00\x00\x00\x00\x00\x01\x00h\xe5\xcf\x8b\x01\x00\x00\x03\x02\x03bob\x92\xaf\xb3\x89\xa2\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x00\x05\x00\x00\x00\x00\x00\x00\x00\x01\x04idle\x92\xaf\xb3\x89\xa2\x01\x00\x00\x00"),
     ("8.2 stream", b"\x15\x01\x10\x00\x00\x00\x00\x00\x00\x00\x05\x00\x00\x00\x00\x00\x00\x00\x01\xc3@E@R\x12R\x00\x00\x00 \x00\x03\x01\x01\x01\x02\x01\x81f\x02\x81g\x02\x00 \x09\x00\x00 \x01\x06\x81v\x02\x81w\x02\x05`\x0d\x05\x01\x01\x82v2\x03`\x0e@(\x06\xdf\xff\x02\x01\x01\x81h \x04\x00\x06 (\x00\x03\xe0\x03\x0f\x01\x01\xff\x03\x08\x00\x05\x01\x07\x00\x04\x01\x03grp\x00\x00\x81\xff\xff\xff\xff\xff\xff\xff\xff\x01\x00\x00\x00\x00\x00\x00\x00\x05\x00\x00\x00\x00\x00\x00\x00\x01\x00h\xe5\xcf\x8b\x01\x00\x00\x03\x02\x03bob\x92\xaf\xb3\x89\xa2\x01\x00\x00\x92\xaf\xb3\x89\xa2\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x00\x05\x00\x00\x00\x00\x00\x00\x00\x01\x04idle\x92\xaf\xb3\x89\xa2\x01\x00\x00\xff\xff\xff\xff\xff\xff\xff\xff\x00"),
-    // Forms that only older versions wrote, by hand; 7.0 restores them to the same.
+    // Hand-written samples of formats that only older versions produced. Redis 7.0 restores them to
+    // the same values.
     ("old list", b"\x01\x02\x01a\xc0\x05"),
     ("ziplist", b"\x0a\x10\x10\x00\x00\x00\x0d\x00\x00\x00\x02\x00\x00\x01a\x03\xf6\xff"),
     ("zipmap", b"\x09\x0d\x02\x01f\x01\x02v..\x017\x00\x00\xff"),
@@ -92,9 +94,10 @@ fn sample(name: &str) -> &'static [u8] {
 
 const FIRST_EXPIRES: u64 = 4_000_000_000_000;
 
-/// Asks for a value's payload and restores it, in tables with a few keys.
+/// Round-trips small and large values through the Redis format, the native format, and native
+/// pieces.
 #[test]
-fn values_here_survive_in_both_layouts() {
+fn values_round_trip_in_redis_and_native_formats() {
     let mut tables = Tables::new(KeyHasher::new(7));
     tables.begin(Millis(1), Access::Write);
     let many: Vec<String> = (0..3000).map(|number| format!("member {number}")).collect();
@@ -156,7 +159,7 @@ fn id(ms: u64, seq: u64) -> EntryId {
     EntryId { ms, seq }
 }
 
-/// The stream of the samples.
+/// Returns the stream that the stream samples encode.
 fn sampled_stream() -> DumpedStream {
     let delivered =
         DumpedPending { id: id(5, 1), consumer: 0, delivered: 1_700_000_000_000, deliveries: 3 };
@@ -178,7 +181,7 @@ fn sampled_stream() -> DumpedStream {
 }
 
 #[test]
-fn what_real_servers_dump_is_read() {
+fn decodes_dumps_from_real_redis() {
     let pairs = || strings(["f", "v", "7", ""]);
     let scored = || Dumped::SortedSet(strings(["a", "b", "c"]), vec![f64::NEG_INFINITY, 1.5, 3.0]);
     let expiring =
@@ -215,19 +218,19 @@ fn streams_of_all_versions_are_read() {
     let expected = sampled_stream();
     assert_eq!(read(sample("7.0 stream")), Some(Dumped::Stream(Box::new(expected.clone()))));
     assert_eq!(read(sample("8.2 stream")), Some(Dumped::Stream(Box::new(expected.clone()))));
-    // What was deleted is not known of old, and that makes the group's count certain.
+    // The old format does not record deletions, so the group's entries-read count can be derived.
     let mut old = expected;
     (old.max_deleted, old.added, old.groups[0].read) = (id(0, 0), 3, Some(0));
     assert_eq!(read(sample("6.2 stream")), Some(Dumped::Stream(Box::new(old))));
 }
 
-/// A payload without its footer.
+/// Returns a payload without its footer.
 fn body(payload: &[u8]) -> &[u8] {
     &payload[..payload.len() - 10]
 }
 
 #[test]
-fn what_is_written_is_what_redis_writes() {
+fn dumps_match_redis_byte_for_byte() {
     let pairs = ["f", "v", "7", ""];
     assert_eq!(body(&write::dump_list(elements(&NUMBERS), -2)), sample("7.0 list"));
     assert_eq!(body(&dump_integers([-2, 3, 70_000])), sample("7.0 intset"));
@@ -245,7 +248,7 @@ fn what_is_written_is_what_redis_writes() {
     assert!(PayloadReader::open(&written).is_ok());
 }
 
-/// The payload of a stream, in blocks of so many bytes and entries.
+/// Serialises a stream with the given limits on bytes and entries per block.
 fn write_stream(stream: &DumpedStream, (bytes, entries): (usize, usize)) -> Vec<u8> {
     let limits = Thresholds {
         stream_block_bytes: bytes,
@@ -275,7 +278,7 @@ fn scores_are_written_as_redis_writes_them() {
     }
 }
 
-/// A payload with a string that is said to unpack to `length` bytes.
+/// Returns a payload whose compressed string claims a decompressed size of `length` bytes.
 fn compressed(code: u8, length: u32) -> Vec<u8> {
     let mut payload = PayloadWriter::new(code, 0);
     if code != code::STRING {
@@ -288,7 +291,7 @@ fn compressed(code: u8, length: u32) -> Vec<u8> {
 }
 
 #[test]
-fn what_a_payload_unpacks_to_is_foreseen_and_bounded() {
+fn decompressed_size_is_estimated_and_limited() {
     use quorate_batch::{Batch, OpCode, OpHead};
     let reach = |payload: &[u8]| {
         let mut batch = Batch::new();
@@ -300,7 +303,7 @@ fn what_a_payload_unpacks_to_is_foreseen_and_bounded() {
             hash: 0,
         };
         batch.push(head, [b"key".as_slice(), b"0", payload]);
-        super::reach(batch.op(0).args)
+        super::expanded_len(batch.op(0).args)
     };
     let most = RESTORED_BYTES_MAX as u32;
     for code in [code::STRING, code::LIST, code::SET, code::LIST_QUICKLIST] {
@@ -311,7 +314,7 @@ fn what_a_payload_unpacks_to_is_foreseen_and_bounded() {
     }
     assert_eq!(reach(&write::dump_string(b"short")), 0, "it is no longer than its payload");
     assert_eq!([reach(b""), reach(b"\0\xc3")], [0, 0]);
-    // Every form is gone through as it is read.
+    // The size estimate must traverse every format in the same way as the decoder.
     for (name, sample) in SAMPLES {
         let mut payload = PayloadReader::new(sample);
         let code = payload.byte().unwrap();
@@ -322,8 +325,8 @@ fn what_a_payload_unpacks_to_is_foreseen_and_bounded() {
 }
 
 #[test]
-fn nothing_unpacks_to_more_than_the_bound_altogether() {
-    // Many strings, each of which is small enough.
+fn size_limit_applies_to_all_strings_together() {
+    // Each string is within the limit, but four of them together exceed it.
     let run = write::dump_string(&vec![b'x'; RESTORED_BYTES_MAX / 4]);
     assert!(run.len() < RESTORED_BYTES_MAX / 200);
     let list = |len: u8| [&[code::LIST, len], &body(&run)[1..].repeat(len.into())[..]].concat();
@@ -332,7 +335,7 @@ fn nothing_unpacks_to_more_than_the_bound_altogether() {
 }
 
 #[test]
-fn every_damage_of_a_whole_payload_is_noticed() {
+fn bit_flips_and_truncation_are_detected() {
     let tables = Tables::new(KeyHasher::new(7));
     let deserialise =
         |payload: &[u8]| super::deserialise(payload, super::Formats::RedisAndNative, &tables);
@@ -350,7 +353,7 @@ fn every_damage_of_a_whole_payload_is_noticed() {
 }
 
 #[test]
-fn what_is_there_twice_is_refused() {
+fn duplicates_are_rejected() {
     let tables = Tables::new(KeyHasher::new(7));
     let twice = ["a", "b", "a"];
     let scored = twice.map(|member| (member.as_bytes(), 1.0));
@@ -384,7 +387,7 @@ fn what_is_there_twice_is_refused() {
 }
 
 #[test]
-fn empty_collections_are_refused() {
+fn empty_collections_are_rejected() {
     let empty: [&str; 0] = [];
     let payloads = [
         dump_set(&empty),
@@ -399,13 +402,14 @@ fn empty_collections_are_refused() {
     for payload in payloads {
         assert_eq!(read(body(&payload)), None, "{payload:?}");
     }
-    // A stream may be.
+    // An empty stream is valid.
     let stream = DumpedStream::default();
     let payload = write_stream(&stream, (0, 0));
     assert_eq!(read(body(&payload)), Some(Dumped::Stream(Box::new(stream))));
 }
 
-/// Strings of every form: integers, runs, text that repeats, any bytes.
+/// Generates strings for every encoding: integers, runs of one byte, repetitive text and arbitrary
+/// bytes.
 fn string() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         any::<i64>().prop_map(|integer| integer.to_string().into_bytes()),
@@ -452,7 +456,7 @@ fn stream() -> impl Strategy<Value = DumpedStream> {
     })
 }
 
-/// Payloads of all forms that are written, with their values.
+/// Generates a payload in any of the written formats, paired with its value.
 fn payload() -> impl Strategy<Value = (Vec<u8>, Dumped)> {
     let all = || prop::collection::vec(string(), 1..40);
     prop_oneof![
@@ -498,16 +502,16 @@ fn payload() -> impl Strategy<Value = (Vec<u8>, Dumped)> {
 
 proptest! {
     #[test]
-    fn values_survive((written, value) in payload()) {
+    fn values_round_trip((written, value) in payload()) {
         prop_assert_eq!(read(body(&written)), Some(value));
         let mut payload = PayloadReader::open(&written).unwrap();
         let code = payload.byte().unwrap();
         prop_assert!(unpacked_bytes(code, &mut payload).is_some());
     }
 
-    /// Damage is refused, or gives another value; either way it comes to an end.
+    /// Decoding a corrupt payload either fails or yields another value, but never panics or hangs.
     #[test]
-    fn damaged_values_do_no_harm(
+    fn corrupt_payloads_do_not_panic(
         (written, _) in payload(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
         cut in any::<prop::sample::Index>(),
@@ -528,7 +532,7 @@ proptest! {
 }
 
 #[test]
-fn every_damaged_byte_of_a_sample_does_no_harm() {
+fn corrupt_samples_do_not_panic() {
     for (_, sample) in SAMPLES {
         for at in 0..sample.len() {
             for byte in 0..=u8::MAX {

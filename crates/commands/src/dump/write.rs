@@ -1,5 +1,5 @@
-//! The payload of each value, in the form that Redis 7.0 gives it: the one that `OBJECT ENCODING` tells
-//! of.
+//! Serialises values in the formats of Redis 7.0. Each value uses the format of the encoding that
+//! `OBJECT ENCODING` reports.
 
 use super::code;
 use super::intset::write_intset;
@@ -16,7 +16,7 @@ use quorate_store::packed::{Element, Packed};
 use quorate_store::value::{Encoding, Value};
 use std::ops::Deref;
 
-/// The payload of a value at this moment.
+/// Serialises a value, omitting hash fields that have expired at `now`.
 pub(super) fn dump_value(value: Value<'_>, (thresholds, now): (Thresholds, Millis)) -> Vec<u8> {
     match value {
         Value::Encoded(encoding, content) => {
@@ -26,7 +26,7 @@ pub(super) fn dump_value(value: Value<'_>, (thresholds, now): (Thresholds, Milli
                 Encoding::PackedHash => dump_small_hash(packed.iter()),
                 Encoding::PackedList => dump_list(packed.iter(), thresholds.list_size),
                 Encoding::IntSet => dump_integers(IntSet::new(content)),
-                // Redis 7.0 has no small sets of other members.
+                // Redis 7.0 has no compact format for sets with non-integer members.
                 Encoding::PackedSet => dump_set(packed.len(), texts),
                 Encoding::PackedSortedSet => dump_small_sorted_set(packed.scores()),
                 _ => dump_string(content),
@@ -34,7 +34,7 @@ pub(super) fn dump_value(value: Value<'_>, (thresholds, now): (Thresholds, Milli
         }
         Value::Large(Large::Hash(fields)) => {
             let live = || fields.iter().filter(|field| !field.is_expired(now));
-            match fields.soonest() {
+            match fields.earliest_expiry() {
                 Some(_) => dump_expiring_hash(fields.live(now), live),
                 None => {
                     let strings = live().flat_map(|field| [field.name, field.value]);
@@ -54,27 +54,27 @@ pub(super) fn dump_value(value: Value<'_>, (thresholds, now): (Thresholds, Milli
     }
 }
 
-/// The payload of a string.
+/// Serialises a string.
 pub(crate) fn dump_string(string: &[u8]) -> Vec<u8> {
     let mut payload = PayloadWriter::new(code::STRING, string.len());
     payload.string(string);
     payload.finish()
 }
 
-/// Sizes of a list's nodes in bytes, by `list-max-listpack-size` from -1 down.
+/// The size limits of a list node in bytes, for `list-max-listpack-size` values -1 to -5.
 const NODE_BYTES: [usize; 5] = [4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10];
-/// A node that is bounded by its number of elements takes no more than this.
+/// The size limit in bytes of a list node when `list-max-listpack-size` is an element count.
 const COUNTED_NODE_BYTES_MAX: usize = 8 << 10;
-/// What Redis reckons an element takes beside its own bytes.
+/// Redis's estimate of the overhead per element, in bytes.
 const ELEMENT_OVERHEAD: usize = 8;
 
-/// The payload of a list, in nodes as large as `list-max-listpack-size` says: as if its elements had
-/// been pushed one after the other.
+/// Serialises a list. `node_size` is the `list-max-listpack-size` setting, and nodes are filled as
+/// if the elements had been pushed one at a time.
 pub(crate) fn dump_list<'a>(
     elements: impl Iterator<Item = Element<'a>>,
     node_size: i64,
 ) -> Vec<u8> {
-    let takes = |node: &Listpack, element: Element<'_>| {
+    let fits = |node: &Listpack, element: Element<'_>| {
         let bytes = node.byte_len() + element.byte_len() + ELEMENT_OVERHEAD;
         match usize::try_from(node_size) {
             Ok(elements) => bytes <= COUNTED_NODE_BYTES_MAX && node.len() < elements,
@@ -87,7 +87,7 @@ pub(crate) fn dump_list<'a>(
     let mut nodes = Vec::new();
     let mut node = Listpack::default();
     for element in elements {
-        if node.len() > 0 && !takes(&node, element) {
+        if node.len() > 0 && !fits(&node, element) {
             nodes.push(std::mem::take(&mut node).finish());
         }
         node.push(element);
@@ -103,7 +103,7 @@ pub(crate) fn dump_list<'a>(
     payload.finish()
 }
 
-/// The payload of a set of integers.
+/// Serialises a set of integers as an intset.
 pub(crate) fn dump_integers(integers: IntSet<'_>) -> Vec<u8> {
     let intset = write_intset(integers);
     let mut payload = PayloadWriter::new(code::SET_INTSET, intset.len());
@@ -111,12 +111,12 @@ pub(crate) fn dump_integers(integers: IntSet<'_>) -> Vec<u8> {
     payload.finish()
 }
 
-/// The payload of any other set, of so many members.
+/// Serialises a set of `len` members that is not an intset.
 pub(crate) fn dump_set(len: usize, members: impl Iterator<Item: Deref<Target = [u8]>>) -> Vec<u8> {
     dump_strings(code::SET, len, members)
 }
 
-/// The payload of a hash with so many fields, given them and their values in turn.
+/// Serialises a hash of `len` fields, given its alternating fields and values.
 pub(crate) fn dump_hash(len: usize, strings: impl Iterator<Item: Deref<Target = [u8]>>) -> Vec<u8> {
     dump_strings(code::HASH, len, strings)
 }
@@ -132,7 +132,7 @@ fn dump_strings(
     payload.finish()
 }
 
-/// The payload of a small hash, given its fields and values in turn.
+/// Serialises a small hash as a listpack, given its alternating fields and values.
 pub(crate) fn dump_small_hash<'a>(strings: impl Iterator<Item = Element<'a>>) -> Vec<u8> {
     let mut listpack = Listpack::default();
     strings.for_each(|string| listpack.push(string));
@@ -146,14 +146,14 @@ fn dump_listpack(code: u8, listpack: Listpack) -> Vec<u8> {
     payload.finish()
 }
 
-/// The payload of a small sorted set, given its members in their order.
+/// Serialises a small sorted set as a listpack, given its members in ascending order.
 pub(crate) fn dump_small_sorted_set<'a>(
     members: impl Iterator<Item = (Element<'a>, f64)>,
 ) -> Vec<u8> {
     let mut listpack = Listpack::default();
     for (member, score) in members {
         listpack.push(member);
-        match whole(score) {
+        match score_as_integer(score) {
             Some(score) => listpack.push_integer(score),
             None => listpack.push(Element::new(double::format(score).as_bytes())),
         }
@@ -161,7 +161,7 @@ pub(crate) fn dump_small_sorted_set<'a>(
     dump_listpack(code::SORTED_SET_LISTPACK, listpack)
 }
 
-/// The payload of any other sorted set, given its members from the last to the first.
+/// Serialises a large sorted set, given its members in descending order.
 pub(crate) fn dump_sorted_set<'a>(
     len: usize,
     members: impl Iterator<Item = (&'a [u8], f64)>,
@@ -175,7 +175,7 @@ pub(crate) fn dump_sorted_set<'a>(
     payload.finish()
 }
 
-/// The payload of a hash some of whose fields expire. Redis knows such since 7.4.
+/// Serialises a hash with expiring fields, in the format that Redis 7.4 introduced.
 pub(crate) fn dump_expiring_hash<'a, I: Iterator<Item = Field<'a>>>(
     len: usize,
     fields: impl Fn() -> I,
@@ -185,7 +185,7 @@ pub(crate) fn dump_expiring_hash<'a, I: Iterator<Item = Field<'a>>>(
     payload.raw(&first.0.to_le_bytes());
     payload.length(len as u64);
     for field in fields() {
-        // Counted from the first moment on, which is 1: 0 is none.
+        // Store the offset from the earliest expiry plus 1. Zero means no expiry.
         payload.length(field.expires.map_or(0, |Millis(moment)| moment - first.0 + 1));
         payload.string(field.name);
         payload.string(field.value);
@@ -193,8 +193,8 @@ pub(crate) fn dump_expiring_hash<'a, I: Iterator<Item = Field<'a>>>(
     payload.finish_as(VERSION_WITH_EXPIRY)
 }
 
-/// The score as an integer if Redis writes it as one: then a zero loses its sign.
-fn whole(score: f64) -> Option<i64> {
+/// Returns the score as an integer if Redis would write it as one. Negative zero loses its sign.
+fn score_as_integer(score: f64) -> Option<i64> {
     let integer = score as i64;
     (score.abs() <= (i64::MAX / 2) as f64 && integer as f64 == score).then_some(integer)
 }

@@ -1,22 +1,23 @@
-//! Commands on tables whose values merge by themselves: `conflict: merge`.
+//! Commands on eventual tables whose values are CRDTs (`conflict: merge`).
 //!
-//! A command runs on an ordinary value, which is made of what the copy holds of the key; what it has changed
-//! there is then written as a change of the pieces.
+//! Each command runs on an ordinary value that is materialised from the key's record in a scratch
+//! table. The difference between the old and the new value is then applied to the record's
+//! *pieces*: its members, fields and counter contributions.
 
 use super::super::Call;
 use super::super::spec::{Data, Spec};
 use super::{held, write};
 use crate::reply::Reply;
 use quorate_base::ids::Millis;
-use quorate_store::eventual::copy::EventualCopy;
-use quorate_store::eventual::merging::{Lasting, MergeIntent, MergedValue, PIECES_MAX};
+use quorate_store::eventual::crdt::{ExpiringValue, MergeIntent, MergedValue, PIECES_MAX};
 use quorate_store::eventual::record::Record;
+use quorate_store::eventual::replica::EventualReplica;
 use quorate_store::tables::{Access, Expires, KeyRef, Tables};
 use quorate_store::value::ValueType;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-/// Commands on one key that such tables have beside the ordinary ones.
+/// The single-key commands that CRDT tables support in addition to the ordinary ones.
 pub(super) const MERGING: &[&str] = &[
     "incr",
     "decr",
@@ -52,46 +53,48 @@ fn intent(spec: &Spec, call: &Call<'_>) -> MergeIntent {
         _ => BTreeSet::new(),
     };
     let counts = matches!(spec.name, "incr" | "decr" | "incrby" | "decrby" | "hincrby");
-    MergeIntent { counts, writes: super::WRITING.contains(&spec.name), names }
+    MergeIntent { counts, writes: super::ALWAYS_WRITES.contains(&spec.name), names }
 }
 
-/// Runs a command on the keys at these places among its arguments.
+/// Runs a command on a CRDT table. `keys` holds the argument indices of its keys.
 pub(super) fn run(
     spec: &Spec,
     data: &Data,
     call: &mut Call<'_>,
     keys: &BTreeSet<usize>,
-    copy: &mut EventualCopy,
+    copy: &mut EventualReplica,
 ) -> Result<(), Cow<'static, str>> {
     let (now, hasher) = (call.now, call.tables.hasher());
-    copy.desk.begin(now, Access::Write);
-    let mut before: Vec<(KeyRef<'_>, Record, Option<Lasting>)> = Vec::new();
+    copy.scratch_tables.begin(now, Access::Write);
+    let mut before: Vec<(KeyRef<'_>, Record, Option<ExpiringValue>)> = Vec::new();
     for (at, _) in call.distinct_keys(keys.iter().copied()) {
         let name = call.args.get(at);
         let key = KeyRef { table: call.table, hash: hasher.hash(name), name };
         let record = held(call, key);
         let value = record.merged(now);
-        lay_out(&mut copy.desk, key, value.as_ref());
+        materialise(&mut copy.scratch_tables, key, value.as_ref());
         before.push((key, record, value));
     }
     let Call { args, table, hash, partition, .. } = *call;
     let mut answer = Vec::new();
     let reply = Reply::new(&mut answer, call.reply.resp3());
-    let mut inner = Call { args, table, hash, partition, now, tables: &mut copy.desk, reply };
+    let mut inner =
+        Call { args, table, hash, partition, now, tables: &mut copy.scratch_tables, reply };
     (data.run)(&mut inner);
     let writes = spec.access() == Access::Write && answer.first() != Some(&b'-');
     let intent = intent(spec, call);
     let mut changed = Vec::new();
     for (key, mut record, value) in before {
-        let after = pick_up(&mut copy.desk, key);
-        copy.desk.remove(key.table, key.hash, key.name);
+        let after = read_back(&mut copy.scratch_tables, key);
+        copy.scratch_tables.remove(key.table, key.hash, key.name);
         if writes && (value != after || intent.writes || !intent.names.is_empty()) {
             let held = record.siblings().len();
             let grows = after.as_ref().is_some_and(|(after, _)| after.len() > PIECES_MAX.max(held));
             if !grows {
-                record.adapt(value, after, &intent, (copy.replica, now));
+                record.apply_change(value, after, &intent, (copy.replica, now));
             }
-            // What has come to be more on two sides of a cut can be made less.
+            // Merging after a network partition can push a value over the limit. Such a value may
+            // shrink but not grow.
             if grows || record.siblings().len() > PIECES_MAX.max(held) {
                 return Err(format!(
                     "ERR a value that merges has {PIECES_MAX} members, fields and counts at most"
@@ -108,46 +111,46 @@ pub(super) fn run(
     Ok(())
 }
 
-/// Puts a value where an ordinary command finds it.
-fn lay_out(desk: &mut Tables, key: KeyRef<'_>, value: Option<&Lasting>) {
+/// Materialises a CRDT value in the scratch table, where an ordinary command can operate on it.
+fn materialise(scratch: &mut Tables, key: KeyRef<'_>, value: Option<&ExpiringValue>) {
     let Some((value, expires)) = value else { return };
     let lasting = expires.map_or(Expires::Never, Expires::At);
-    // The desk was empty, so there is no value of another type.
+    // The scratch table was empty, so a type error is impossible.
     let _ = match value {
         MergedValue::Text(text) => {
-            desk.put(key.table, key.hash, key.name, text, lasting);
+            scratch.put(key.table, key.hash, key.name, text, lasting);
             return;
         }
-        MergedValue::Set(members) => desk.edit_set(key, |set| {
+        MergedValue::Set(members) => scratch.edit_set(key, |set| {
             for member in members {
                 set.insert(member);
             }
         }),
-        MergedValue::Hash(fields) => desk.edit_hash(key, |hash| {
+        MergedValue::Hash(fields) => scratch.edit_hash(key, |hash| {
             for (name, value) in fields {
                 hash.set(name, value);
             }
         }),
     };
     if let Some(expires) = expires {
-        desk.set_expiry(key.table, key.hash, key.name, Some(*expires));
+        scratch.set_expiry(key.table, key.hash, key.name, Some(*expires));
     }
 }
 
-/// What a command has left there.
-fn pick_up(desk: &mut Tables, key: KeyRef<'_>) -> Option<(MergedValue, Option<Millis>)> {
-    let item = desk.peek(key.table, key.hash, key.name)?;
+/// Reads back the value and expiry that a command left in the scratch table.
+fn read_back(scratch: &mut Tables, key: KeyRef<'_>) -> Option<(MergedValue, Option<Millis>)> {
+    let item = scratch.peek(key.table, key.hash, key.name)?;
     let (expires, kind) = (item.expires(), item.encoding().value_type());
     let value = match kind {
         ValueType::Set => {
             let mut members = BTreeSet::new();
-            desk.set(key).ok()?.for_each(|member| members.extend([member.to_vec()]));
+            scratch.set(key).ok()?.for_each(|member| members.extend([member.to_vec()]));
             MergedValue::Set(members)
         }
         ValueType::Hash => {
             let mut fields = std::collections::BTreeMap::new();
             let set = |name: &[u8], value: &[u8]| (name.to_vec(), value.to_vec());
-            desk.hash(key).ok()?.for_each(|name, value| fields.extend([set(&name, &value)]));
+            scratch.hash(key).ok()?.for_each(|name, value| fields.extend([set(&name, &value)]));
             MergedValue::Hash(fields)
         }
         _ => MergedValue::Text(super::value_of(&item).0),

@@ -1,10 +1,11 @@
-//! Builds the operations that copies of eventual tables send to each other, and parses their replies.
+//! Builds the operations that the replicas of eventual tables send to each other, and parses their
+//! replies.
 
 use quorate_base::ids::{PartitionId, TableIndex};
-use quorate_batch::{Batch, OpCode, OpHead, Part, Replies};
+use quorate_batch::{Batch, OpCode, OpHead, OpResult, Replies};
 use quorate_store::eventual::context::Context;
-use quorate_store::eventual::news::News;
-use quorate_store::eventual::progress::{CopyAddress, CopyEnvelope, CopyReply};
+use quorate_store::eventual::delta::ReplicationDelta;
+use quorate_store::eventual::progress::{ReplicaAddress, ReplicationEnvelope, ReplicationReply};
 use quorate_store::eventual::record::Record;
 use quorate_store::tables::KeyRef;
 use std::ops::Range;
@@ -17,7 +18,7 @@ const HELD: OpCode = OpCode(457);
 const COLLECT: OpCode = OpCode(460);
 const SUMMARY: OpCode = OpCode(461);
 
-/// Appends the operation that merges `record` into the copy `to`.
+/// Appends the operation that merges `record` into the replica `to`.
 pub fn push_merge(
     batch: &mut Batch,
     to: PartitionId,
@@ -31,9 +32,9 @@ pub fn push_merge(
 /// Appends the operations of one replication message: records to merge, keys to collect, and a summary.
 pub fn push_all(
     batch: &mut Batch,
-    (to, envelope): (PartitionId, CopyEnvelope),
-    records: &[Arc<News>],
-    collected: &News,
+    (to, envelope): (PartitionId, ReplicationEnvelope),
+    records: &[Arc<ReplicationDelta>],
+    collected: &ReplicationDelta,
     summary: Option<&[u8]>,
 ) {
     let envelope = envelope.to_bytes();
@@ -49,63 +50,66 @@ pub fn push_all(
 }
 
 /// Returns the outcome of the message whose operations have these positions in their batch.
-pub fn outcome(replies: &Replies, operations: Range<usize>) -> CopyReply {
-    let mut parts = operations.map(|at| replies.part(at));
-    let Some(failed) = parts.find(|part| !matches!(part, Part::Answered([b':', ..]))) else {
-        return CopyReply::Applied;
+pub fn outcome(replies: &Replies, operations: Range<usize>) -> ReplicationReply {
+    let mut parts = operations.map(|at| replies.result(at));
+    let Some(failed) = parts.find(|part| !matches!(part, OpResult::Answered([b':', ..]))) else {
+        return ReplicationReply::Applied;
     };
-    let address = string(failed).and_then(|mut bytes| CopyAddress::read(&mut bytes));
-    address.map_or(CopyReply::Failed, CopyReply::Misaddressed)
+    let address = string(failed).and_then(|mut bytes| ReplicaAddress::read(&mut bytes));
+    address.map_or(ReplicationReply::Failed, ReplicationReply::Misaddressed)
 }
 
 /// Returns the content of a bulk string reply.
-pub fn string(part: Part<'_>) -> Option<&[u8]> {
-    let Part::Answered(reply) = part else { return None };
+pub fn string(part: OpResult<'_>) -> Option<&[u8]> {
+    let OpResult::Answered(reply) = part else { return None };
     let reply = reply.strip_prefix(b"$")?.strip_suffix(b"\r\n")?;
     let end = reply.iter().position(|byte| *byte == b'\n')?;
     Some(&reply[end + 1..])
 }
 
-/// Returns the request for a copy's hash tree leaves, which it omits if they have this `digest`.
+/// Returns the request for a replica's hash tree leaves. The replica omits the leaves if they have
+/// this `digest`.
 pub fn leaves(to: PartitionId, digest: [u8; 8]) -> Batch {
     single(head(LEAVES, to, None), &digest)
 }
 
-/// Returns the request for a copy's keys below a hash tree node.
+/// Returns the request for a replica's keys below a hash tree node.
 pub fn keys_below(to: PartitionId, node: u64) -> Batch {
     single(head(KEYS_BELOW, to, None), node.to_string().as_bytes())
 }
 
-/// Returns the request for a copy's [`RemoteRecord`] of a key.
+/// Returns the request for a replica's [`RemoteRecord`] of a key.
 pub fn held(to: PartitionId, key: KeyRef<'_>) -> Batch {
     single(head(HELD, to, Some(key)), key.name)
 }
 
-/// A copy's reply to a quorum read.
+/// A replica's reply to a quorum read.
 #[derive(Clone, Debug)]
 pub struct RemoteRecord {
-    /// The copy's address.
-    pub address: CopyAddress,
+    /// The replica's address.
+    pub address: ReplicaAddress,
     watermark: Context,
-    /// Empty if the copy has no record of the key.
+    /// The encoded record, which is empty if the replica has no record of the key.
     record: Vec<u8>,
 }
 
 impl RemoteRecord {
-    /// Parses the string in the reply.
+    /// Parses the content of the bulk string reply.
     pub fn read(mut bytes: &[u8]) -> Option<RemoteRecord> {
-        let (address, watermark) = (CopyAddress::read(&mut bytes)?, Context::read(&mut bytes)?);
+        let (address, watermark) = (ReplicaAddress::read(&mut bytes)?, Context::read(&mut bytes)?);
         Some(RemoteRecord { address, watermark, record: bytes.to_vec() })
     }
 }
 
-/// Appends the merges that bring the local record `held` up to date with the replies of a quorum read.
+/// Appends the merges that bring the local record `held` up to date with the replies of a quorum
+/// read.
 ///
-/// A copy that has collected the key's tombstone replies without it. Its watermark then deletes the values
-/// that the local copy or another reply still has. `address` is the local address from before the read.
+/// A replica that has collected the key's tombstone replies without a record. Its watermark then
+/// deletes the values that the local replica or another reply still has. `address` is the local
+/// address from before the read.
 pub fn push_read_repairs(
     batch: &mut Batch,
-    (local, address): (PartitionId, CopyAddress),
+    (local, address): (PartitionId, ReplicaAddress),
     key: KeyRef<'_>,
     held: &[u8],
     replies: &[RemoteRecord],
@@ -121,7 +125,7 @@ pub fn push_read_repairs(
         record.cover(&seen, &reply.watermark);
         let bytes = record.to_bytes();
         if !record.seen().is_empty() && bytes != held {
-            let envelope = CopyEnvelope { from: reply.address.writer, to: address };
+            let envelope = ReplicationEnvelope { from: reply.address.writer, to: address };
             push_merge(batch, local, key, &bytes, &envelope.to_bytes());
         }
     }

@@ -1,49 +1,49 @@
-//! Geohashes: a place on earth as a number that begins alike for places near each other.
+//! Geohashes, which encode a location as a number so that nearby locations tend to share a prefix.
 //!
-//! A grid of 2^n columns and as many rows lies over the map; the bits of a cell's column and row,
-//! taken by turns, are its number. A cell of a coarser grid holds the cells whose numbers begin with
-//! its own, so all places in it lie in one range of a sorted set whose scores are such numbers. See
-//! Morton, *A computer oriented geodetic data base* (1966).
+//! The map is divided into a grid of 2^n columns and 2^n rows. A cell's number interleaves the bits
+//! of its column and row. A cell of a coarser grid contains exactly the cells whose numbers start
+//! with its own. Its locations therefore form one score range in a sorted set. See Morton, *A
+//! computer oriented geodetic data base* (1966).
 //!
-//! Redis stores places in the grid of 2^26 columns, which gives a score of 52 bits and cells of 60 cm.
-//! The formulas here are its formulas, in its order: what is rounded in the last place decides which
-//! digits a client sees.
+//! Redis stores locations in a grid of 2^26 columns, which gives 52-bit scores and cells of 60 cm.
+//! This module uses Redis's formulas with the same order of operations, because rounding in the
+//! last bit affects the digits that clients see.
 
 use std::f64::consts::PI;
 
-/// Places are stored in this grid.
+/// The precision of stored locations, in bits per coordinate.
 const FINEST: u32 = 26;
 
-/// The northern edge of the map, that of the projection EPSG:3857; the southern one mirrors it.
+/// The northern limit of the EPSG:3857 projection, in degrees. The southern limit is its negation.
 const LATITUDE_MAX: f64 = 85.05112878;
 const LONGITUDE_MAX: f64 = 180.0;
 
 /// The earth's quadratic mean radius in metres.
 const EARTH_RADIUS: f64 = 6_372_797.560_856;
 
-/// Half of the equator in metres, as the projection has it.
+/// Half the length of the equator in the projection, in metres.
 const HALF_EQUATOR: f64 = 20_037_726.37;
 
 const RADIANS: f64 = PI / 180.0;
 
-/// A place on earth, in degrees.
+/// A location on earth, in degrees.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct GeoPoint {
-    /// East of Greenwich.
+    /// Degrees east of Greenwich.
     pub longitude: f64,
-    /// North of the equator.
+    /// Degrees north of the equator.
     pub latitude: f64,
 }
 
 impl GeoPoint {
-    /// The place with these coordinates, if it is on the map.
+    /// Creates a point, or returns `None` if the coordinates are outside the map.
     pub(crate) fn new(longitude: f64, latitude: f64) -> Option<GeoPoint> {
         let on_map = (-LONGITUDE_MAX..=LONGITUDE_MAX).contains(&longitude)
             && (-LATITUDE_MAX..=LATITUDE_MAX).contains(&latitude);
         on_map.then_some(GeoPoint { longitude, latitude })
     }
 
-    /// The place that a score stands for: the middle of its cell. Any number is one of some place.
+    /// Decodes a score to the centre of its cell. Every score yields a valid point.
     pub(crate) fn of_score(score: f64) -> GeoPoint {
         let bounds = GeoCell::from_bits(bits_of(score), FINEST).bounds();
         let middle = |low: f64, high: f64, max: f64| ((low + high) / 2.0).clamp(-max, max);
@@ -53,15 +53,16 @@ impl GeoPoint {
         }
     }
 
-    /// The score that it has in a sorted set.
+    /// Encodes the point as a sorted set score.
     pub(crate) fn score(self) -> f64 {
         GeoCell::of(self, FINEST, LATITUDE_MAX).bits() as f64
     }
 
-    /// How far it is to another place, in metres, along a great circle (the haversine formula).
+    /// Returns the great-circle distance to `other` in metres, using the haversine formula.
     ///
-    /// The same number on every machine, as replicas that store it need it: the functions are not the
-    /// system's, whose last digit depends on its version and on the processor.
+    /// Replicas may store the distance, so it must be identical on every machine. The function
+    /// therefore uses the `libm` crate: the last digit of the system's functions depends on the
+    /// library version and the processor.
     pub(crate) fn distance(self, other: GeoPoint) -> f64 {
         let (latitude, to) = (self.latitude * RADIANS, other.latitude * RADIANS);
         let v = libm::sin((other.longitude * RADIANS - self.longitude * RADIANS) / 2.0);
@@ -70,12 +71,12 @@ impl GeoPoint {
         }
         let u = libm::sin((to - latitude) / 2.0);
         let square = u * u + libm::cos(latitude) * libm::cos(to) * v * v;
-        // Between the ends of the earth's diameter it may come out as a little more than 1.
+        // For antipodal points, rounding can push the square root slightly above 1.
         2.0 * EARTH_RADIUS * libm::asin(square.sqrt().min(1.0))
     }
 
-    /// The geohash as others write it: eleven letters of five bits, the last of which is always the
-    /// same. Its grid reaches to the poles.
+    /// Returns the standard geohash string: 11 base-32 characters, of which the last is always `0`.
+    /// Unlike the grid of scores, the standard grid extends to the poles.
     pub(crate) fn geohash(self) -> [u8; 11] {
         const LETTERS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
         let bits = GeoCell::of(self, FINEST, 90.0).bits();
@@ -87,10 +88,10 @@ impl GeoPoint {
     }
 }
 
-/// The whole number in a score, as C makes it of one.
+/// Converts a score to an integer in the same way as Redis's C cast.
 fn bits_of(score: f64) -> u64 {
     match score {
-        // Negative ones wrap around.
+        // Negative scores wrap around.
         ..9_223_372_036_854_775_808.0 => score as i64 as u64,
         ..18_446_744_073_709_551_616.0 => score as u64,
         _ => 0,
@@ -105,7 +106,7 @@ struct GeoCell {
     step: u32,
 }
 
-/// The edges of a part of the map, in degrees.
+/// A bounding box, in degrees.
 #[derive(Clone, Copy, Debug)]
 struct Bounds {
     west: f64,
@@ -115,8 +116,8 @@ struct Bounds {
 }
 
 impl GeoCell {
-    /// The cell that a place lies in, on a map up to this latitude. A place on the northern or eastern
-    /// edge is one cell beyond.
+    /// Returns the cell that contains `place`, on a map that extends to `latitude_max`. A point on
+    /// the northern or eastern edge falls one cell outside the grid.
     fn of(place: GeoPoint, step: u32, latitude_max: f64) -> GeoCell {
         let part = |degrees: f64, max: f64| (degrees - -max) / (max - -max);
         let cells = (1_u64 << step) as f64;
@@ -131,7 +132,7 @@ impl GeoCell {
         GeoCell { column: every_other(bits >> 1), row: every_other(bits), step }
     }
 
-    /// Its number: the bits of row and column by turns.
+    /// Returns the cell's number, which interleaves the bits of its row and column.
     fn bits(self) -> u64 {
         spread(self.row) | spread(self.column) << 1
     }
@@ -147,8 +148,8 @@ impl GeoCell {
         }
     }
 
-    /// The cell so many columns to the east and rows to the north; behind an edge of the map comes the
-    /// opposite one.
+    /// Returns the cell that is offset by `east` columns and `north` rows, wrapping around the
+    /// edges of the map.
     fn neighbour(self, east: i32, north: i32) -> GeoCell {
         let moved = |at: u32, by: i32| match by {
             0 => at,
@@ -157,14 +158,14 @@ impl GeoCell {
         GeoCell { column: moved(self.column, east), row: moved(self.row, north), ..self }
     }
 
-    /// The scores of the places in it: from the first up to the second, which is not one of them.
+    /// Returns the half-open score range of the points in this cell.
     fn scores(self) -> (f64, f64) {
         let aligned = |bits: u64| (bits << (2 * (FINEST - self.step))) as f64;
         (aligned(self.bits()), aligned(self.bits() + 1))
     }
 }
 
-/// Puts a zero bit before each bit.
+/// Moves bit `i` to position `2 * i`, leaving zeros in between.
 fn spread(number: u32) -> u64 {
     let bits = u64::from(number);
     let bits = (bits | bits << 16) & 0x0000_ffff_0000_ffff;
@@ -174,7 +175,7 @@ fn spread(number: u32) -> u64 {
     (bits | bits << 1) & 0x5555_5555_5555_5555
 }
 
-/// Takes every other bit, beginning with the lowest.
+/// Extracts the bits at even positions. This is the inverse of `spread`.
 fn every_other(bits: u64) -> u32 {
     let bits = bits & 0x5555_5555_5555_5555;
     let bits = (bits | bits >> 1) & 0x3333_3333_3333_3333;
@@ -184,37 +185,38 @@ fn every_other(bits: u64) -> u32 {
     (bits | bits >> 16) as u32
 }
 
-/// What is searched around a place.
+/// The shape of a search area, in the search's unit.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum GeoShape {
-    /// All that is not farther away.
+    /// All points within a given distance of the centre.
     Circle {
-        /// How far that is.
+        /// The maximum distance from the centre.
         radius: f64,
     },
-    /// All that is not farther to the east or west than half of a width, nor to the north or south than
-    /// half of a height.
+    /// All points within half the width to the east or west of the centre, and within half the
+    /// height to the north or south.
     Box {
-        /// From west to east.
+        /// The extent from west to east.
         width: f64,
-        /// From south to north.
+        /// The extent from south to north.
         height: f64,
     },
 }
 
-/// A part of the earth that is searched.
+/// The area that a search covers.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct SearchArea {
-    /// What is in the middle.
+    /// The centre of the area.
     pub centre: GeoPoint,
-    /// What is around it.
+    /// The shape around the centre.
     pub shape: GeoShape,
-    /// How many metres the unit has that the shape is measured in.
+    /// The length in metres of the unit in which `shape` is measured.
     pub unit: f64,
 }
 
 impl SearchArea {
-    /// How far a place is from the centre, in metres, if it is inside.
+    /// Returns the distance of `place` from the centre in metres, or `None` if it is outside the
+    /// area.
     pub(crate) fn distance(&self, place: GeoPoint) -> Option<f64> {
         let GeoPoint { longitude, latitude } = place;
         let is_inside = match self.shape {
@@ -231,8 +233,8 @@ impl SearchArea {
         is_inside.then(|| self.centre.distance(place))
     }
 
-    /// The ranges of scores that hold all places inside, and others: from the first number up to the
-    /// second, which is not in the range. At most nine, in the order in which Redis looks at them.
+    /// Returns at most nine half-open score ranges that cover the area, in the order in which Redis
+    /// scans them. The ranges may also contain points outside the area.
     pub(crate) fn scores(&self) -> impl Iterator<Item = (f64, f64)> {
         let inside = self.bounds();
         let mut step = self.step();
@@ -248,7 +250,8 @@ impl SearchArea {
             centre = GeoCell::of(self.centre, step, LATITUDE_MAX);
         }
         let middle = centre.bounds();
-        // Neighbours on a side where the cell of the centre reaches beyond what is searched.
+        // Skip the neighbours on any side where the centre cell already extends past the search
+        // area.
         let is_needless = move |east: i32, north: i32| {
             step >= 2
                 && (north < 0 && middle.south < inside.south
@@ -270,7 +273,8 @@ impl SearchArea {
         })
     }
 
-    /// The edges of what is searched. To the side of the pole a degree of longitude is shorter.
+    /// Returns the area's bounding box. The width in degrees is computed at the edge nearest the
+    /// pole, where a degree of longitude is shortest.
     fn bounds(&self) -> Bounds {
         let GeoPoint { longitude, latitude } = self.centre;
         let (width, height) = match self.shape {
@@ -289,7 +293,8 @@ impl SearchArea {
         }
     }
 
-    /// The finest grid in which a cell and its neighbours are likely to hold what is searched.
+    /// Returns the finest precision at which one cell and its neighbours are likely to cover the
+    /// area.
     fn step(&self) -> u32 {
         let mut reach = self.unit
             * match self.shape {
@@ -325,9 +330,9 @@ mod tests {
         GeoPoint::new(longitude, latitude).unwrap()
     }
 
-    /// What redis-server 7.0.15 tells of these places.
+    /// The expected values come from redis-server 7.0.15.
     #[test]
-    fn places_are_numbered_as_in_redis() {
+    fn scores_and_geohashes_match_redis() {
         for (longitude, latitude, score, geohash) in [
             (13.361389, 38.115556, 3479099956230698.0, "sqc8b49rny0"),
             (15.087269, 37.502669, 3479447370796909.0, "sqdtr74hyu0"),
@@ -346,12 +351,12 @@ mod tests {
     }
 
     #[test]
-    fn distances_are_those_of_redis() {
+    fn distances_match_redis() {
         let stored = |longitude, latitude| GeoPoint::of_score(place(longitude, latitude).score());
         let (palermo, catania) = (stored(13.361389, 38.115556), stored(15.087269, 37.502669));
         assert_eq!(palermo.distance(catania), 166274.15156960033);
         assert_eq!(palermo.distance(palermo), 0.0);
-        // Over the line where the date changes, and to the other end of the earth.
+        // Distances across the date line and to the antipode.
         assert_eq!(
             format!("{:.4}", stored(179.9, 0.0).distance(stored(-179.9, 0.0))),
             "22245.4377"
@@ -361,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn only_places_on_the_map_are_places() {
+    fn out_of_range_coordinates_are_rejected() {
         for (longitude, latitude) in
             [(180.1, 0.0), (-181.0, 0.0), (0.0, 86.0), (0.0, -90.0), (f64::INFINITY, 0.0)]
         {
@@ -370,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn every_score_is_of_a_place_on_the_map() {
+    fn every_score_decodes_to_a_valid_point() {
         for score in [f64::INFINITY, f64::NEG_INFINITY, -1.0, 1e19, 1.5e19, 1e300, 0.5, -1e300] {
             let GeoPoint { longitude, latitude } = GeoPoint::of_score(score);
             assert!(GeoPoint::new(longitude, latitude).is_some(), "{score}");
@@ -379,7 +384,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_place_is_found_again(longitude in -180.0..180.0, latitude in -85.0..85.0) {
+        fn points_round_trip_through_scores(longitude in -180.0..180.0, latitude in -85.0..85.0) {
             let place = place(longitude, latitude);
             let stored = GeoPoint::of_score(place.score());
             prop_assert!(place.distance(stored) < 1.0);
@@ -387,7 +392,7 @@ mod tests {
         }
 
         #[test]
-        fn a_search_looks_wherever_something_may_be(
+        fn score_ranges_cover_the_search_area(
             (longitude, latitude) in (-120.0..120.0, -60.0..60.0),
             (east, north) in (-1.0..1.0, -1.0..1.0),
             (width, height) in (1.0..2000.0, 1.0..2000.0),
@@ -398,7 +403,7 @@ mod tests {
                 false => GeoShape::Box { width, height },
             };
             let area = SearchArea { centre: place(longitude, latitude), shape, unit: 1000.0 };
-            // Somewhere around the centre, inside or outside.
+            // Pick a point near the centre, which may be inside or outside the area.
             let degrees = width.max(height) / 80.0;
             let near = GeoPoint::new(longitude + east * degrees, latitude + north * degrees);
             let Some(near) = near.filter(|near| area.distance(*near).is_some()) else {

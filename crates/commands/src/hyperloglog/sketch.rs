@@ -1,125 +1,135 @@
-//! HyperLogLog sketches: how many different elements were added, within about a percent, in
-//! 12 KiB at most.
+//! HyperLogLog sketches, which estimate the number of distinct elements to within about 1% in at
+//! most 12 KiB.
 //!
-//! An element's hash names one of 16,384 *registers* and has a *rank*: the position of the lowest
-//! bit that is set in the rest of it. A register keeps the highest rank it has met. How the ranks
-//! are spread tells how many different hashes there were, and the registers of a union are the
-//! higher ones of each. See Flajolet and others, *HyperLogLog: the analysis of a near-optimal
-//! cardinality estimation algorithm* (2007), and for the estimate Ertl, *New cardinality estimation
-//! algorithms for HyperLogLog sketches* (2017), <https://arxiv.org/abs/1702.01284>.
+//! An element's hash selects one of 16,384 *registers*. The element's *rank* is the position of the
+//! lowest set bit in the rest of the hash. Each register stores the highest rank that it has seen,
+//! and the distribution of ranks yields the estimate. The union of sketches is their register-wise
+//! maximum.
 //!
-//! A sketch is a string that clients may read and write, in the form that Redis gave it:
+//! See Flajolet et al., *HyperLogLog: the analysis of a near-optimal cardinality estimation
+//! algorithm* (2007). The estimator is from Ertl, *New cardinality estimation algorithms for
+//! HyperLogLog sketches* (2017), <https://arxiv.org/abs/1702.01284>.
+//!
+//! A sketch is a string that clients can read and write, so it uses Redis's layout:
+//!
 //! ```text
-//! "HYLL"  form  0 0 0  count: 8 bytes, lowest first  registers
+//! "HYLL"  encoding  0 0 0  cached count: 8 bytes, little-endian  registers
 //! ```
-//! The count is one that was worked out before; it is out of date if its highest bit is set. Redis
-//! writes it when a client asks for it. Here that only reads, so the count is left as it is found.
 //!
-//! The **dense** form (0) has 6 bits a register, from the lowest bit of each byte on. The **sparse**
-//! form (1) has runs of registers with the same rank, in order:
+//! The cached count is stale if its highest bit is set. Redis refreshes it in `PFCOUNT`. Here
+//! `PFCOUNT` is read-only and leaves it unchanged.
+//!
+//! The **dense** encoding (0) packs 6 bits per register, starting at the least significant bit of
+//! each byte. The **sparse** encoding (1) is a sequence of runs of registers with equal rank:
+//!
 //! ```text
-//! 00nnnnnn             n + 1 registers that are empty
-//! 01nnnnnn nnnnnnnn    the same, the higher bits first
+//! 00nnnnnn             n + 1 empty registers
+//! 01nnnnnn nnnnnnnn    n + 1 empty registers, high bits of n first
 //! 1rrrrrnn             n + 1 registers of rank r + 1
 //! ```
-//! Which runs are joined and when the dense form is taken is Redis's way too: the same elements in
-//! the same order make the same bytes.
+//!
+//! Runs are merged, and sketches become dense, by the same rules as in Redis. The same elements in
+//! the same order therefore produce the same bytes.
 
-/// Registers of a sketch.
+/// The number of registers in a sketch.
 pub(crate) const REGISTERS: usize = 1 << REGISTER_BITS;
 
-/// Bits of a hash that name a register.
+/// The number of hash bits that select the register.
 const REGISTER_BITS: u32 = 14;
 
-/// Ranks are at most one more than this: the bits of a hash that do not name the register.
+/// The number of hash bits that determine the rank. The maximum rank is `RANK_BITS + 1`.
 const RANK_BITS: usize = 64 - REGISTER_BITS as usize;
 
-/// What stands before the registers.
+/// The size in bytes of the header that precedes the registers.
 const HEADER_BYTES: usize = 16;
 
-/// The length of every sketch in the dense form.
+/// The size in bytes of a dense sketch.
 pub(crate) const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * 6 / 8;
 
 const MAGIC: &[u8] = b"HYLL";
 
-/// The byte that tells the form.
+/// The offset of the encoding byte.
 const FORM_AT: usize = 4;
 const DENSE: u8 = 0;
 const SPARSE: u8 = 1;
 
-/// Where the count is.
+/// The offset of the cached count.
 const COUNT_AT: usize = 8;
-/// The byte whose highest bit says that the count is out of date.
+/// The offset of the byte whose highest bit marks the cached count as stale.
 const STALE_AT: usize = 15;
 const STALE: u8 = 0x80;
 
-/// The highest rank in the sparse form.
+/// The highest rank that the sparse encoding can represent.
 const SPARSE_RANK_MAX: u8 = 32;
-/// Registers that a run in the sparse form has at most: with a rank, empty and short.
+/// The maximum number of registers in a non-empty run, and in a one-byte empty run.
 const RANKED_RUN_MAX: usize = 4;
 const EMPTY_RUN_MAX: usize = 64;
 
-/// The string is no sketch.
+/// The error for a string that is not a sketch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NoSketch;
+pub(crate) struct InvalidSketch;
 
-/// The string begins as a sketch, but its registers make no sense.
+/// The error for a sketch that has a valid header but malformed registers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Corrupted;
 
-/// A string that is a sketch, as far as its header and length tell.
+/// A borrowed sketch. Only its header and length have been validated.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sketch<'a> {
     bytes: &'a [u8],
 }
 
-/// What became of an element.
+/// The outcome of raising a register of a sparse sketch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Raised {
-    /// Its register had this rank or a higher one.
+enum RaiseOutcome {
+    /// The register already had this rank or a higher one.
     No,
     Yes,
-    /// The sparse form has no room for it.
+    /// The rank or the resulting size exceeds the limits of the sparse encoding.
     NeedsDense,
 }
 
 impl<'a> Sketch<'a> {
-    /// The sketch in a string.
+    /// Interprets a string as a sketch.
     ///
     /// # Errors
-    /// If it is none.
-    pub(crate) fn read(bytes: &'a [u8]) -> Result<Sketch<'a>, NoSketch> {
-        let sound = bytes.starts_with(MAGIC)
+    ///
+    /// Fails if the header or the length is invalid.
+    pub(crate) fn read(bytes: &'a [u8]) -> Result<Sketch<'a>, InvalidSketch> {
+        let is_valid = bytes.starts_with(MAGIC)
             && match bytes.get(FORM_AT) {
                 Some(&DENSE) => bytes.len() == DENSE_BYTES,
                 Some(&SPARSE) => bytes.len() >= HEADER_BYTES,
                 _ => false,
             };
-        if sound { Ok(Sketch { bytes }) } else { Err(NoSketch) }
+        if is_valid { Ok(Sketch { bytes }) } else { Err(InvalidSketch) }
     }
 
-    /// Whether it has the dense form.
+    /// Returns whether the sketch uses the dense encoding.
     pub(crate) fn is_dense(self) -> bool {
         self.bytes.get(FORM_AT) == Some(&DENSE)
     }
 
-    /// Whether adding the element would change it.
+    /// Returns whether adding `element` would change the sketch.
     ///
     /// # Errors
-    /// If the registers make no sense up to the element's.
+    ///
+    /// Fails if the runs up to the element's register are malformed.
     pub(crate) fn changes(self, element: &[u8]) -> Result<bool, Corrupted> {
-        let (register, rank) = place(element);
+        let (register, rank) = register_and_rank(element);
         if self.is_dense() {
             return Ok(rank > rank_at(&self.bytes[HEADER_BYTES..], register));
         }
-        let RunFound { run, .. } = find_run(self.bytes, RunPlace::FIRST, register)?;
+        let RunFound { run, .. } = find_run(self.bytes, RunPosition::FIRST, register)?;
         Ok(rank > run.rank)
     }
 
-    /// About how many different elements were added.
+    /// Returns the estimated number of distinct elements, using the cached count unless it is
+    /// stale.
     ///
     /// # Errors
-    /// If the registers make no sense.
+    ///
+    /// Fails if the registers are malformed.
     pub(crate) fn count(self) -> Result<i64, Corrupted> {
         let stale = self.bytes.get(STALE_AT).is_none_or(|byte| byte & STALE != 0);
         let count = self.bytes.get(COUNT_AT..).and_then(<[u8]>::first_chunk);
@@ -138,11 +148,12 @@ impl<'a> Sketch<'a> {
         Ok(histogram.estimate())
     }
 
-    /// Raises registers to those of the sketch, where these are higher.
+    /// Merges this sketch into `registers` by taking the maximum of each register.
     ///
     /// # Errors
-    /// If the sketch's make no sense. Some may have been raised then.
-    pub(crate) fn raise(self, registers: &mut [u8; REGISTERS]) -> Result<(), Corrupted> {
+    ///
+    /// Fails if the sketch is malformed. `registers` may then be partly updated.
+    pub(crate) fn merge_into(self, registers: &mut [u8; REGISTERS]) -> Result<(), Corrupted> {
         if self.is_dense() {
             let mut others = [0; REGISTERS];
             unpack(&self.bytes[HEADER_BYTES..], &mut others);
@@ -158,8 +169,8 @@ impl<'a> Sketch<'a> {
         })
     }
 
-    /// The runs of the sparse form as text: the letter of their kind, the rank if they have one, and
-    /// how many registers they are. Nothing for the dense form.
+    /// Formats the runs of a sparse sketch for `PFDEBUG DECODE`. Each run shows a letter for its
+    /// kind, its rank if it has one, and its length. Returns `None` for a dense sketch.
     pub(crate) fn runs_as_text(self) -> Option<String> {
         if self.is_dense() {
             return None;
@@ -177,7 +188,7 @@ impl<'a> Sketch<'a> {
         Some(runs.join(" "))
     }
 
-    /// Visits the runs of the sparse form, each with its first register.
+    /// Visits each run of a sparse sketch, with the index of its first register.
     fn each_run(self, mut visit: impl FnMut(usize, SparseRun)) -> Result<(), Corrupted> {
         let (mut at, mut first) = (HEADER_BYTES, 0);
         while at < self.bytes.len() {
@@ -193,7 +204,7 @@ impl<'a> Sketch<'a> {
     }
 }
 
-/// Adds elements to a sketch in the dense form, where it lies; whether that changed it.
+/// Adds elements to a dense sketch in place. Returns whether the sketch changed.
 pub(crate) fn add_to_dense<'e>(
     sketch: &mut [u8],
     elements: impl Iterator<Item = &'e [u8]>,
@@ -201,7 +212,7 @@ pub(crate) fn add_to_dense<'e>(
     let mut changed = false;
     let Some((header, registers)) = sketch.split_at_mut_checked(HEADER_BYTES) else { return false };
     for element in elements {
-        let (register, rank) = place(element);
+        let (register, rank) = register_and_rank(element);
         if rank > rank_at(registers, register) {
             set_rank(registers, register, rank);
             changed = true;
@@ -213,16 +224,18 @@ pub(crate) fn add_to_dense<'e>(
     changed
 }
 
-/// About how many different elements left these registers.
+/// Estimates the number of distinct elements from unpacked registers.
 pub(crate) fn estimate(registers: &[u8; REGISTERS]) -> i64 {
     Histogram::of(registers).estimate()
 }
 
-/// Adds some numbers to a sketch in each form and looks whether both count them well.
+/// Adds 1,000 elements to a sparse and a dense sketch, and checks that both give the same accurate
+/// estimate.
 ///
 /// # Errors
-/// What is wrong.
-pub(crate) fn try_out(sparse_max: usize) -> Result<(), &'static str> {
+///
+/// Returns a description of the failed check.
+pub(crate) fn self_test(sparse_max: usize) -> Result<(), &'static str> {
     const ELEMENTS: i64 = 1000;
     let (mut sparse, mut dense) = (SketchBuf::new(), SketchBuf::new());
     dense.make_dense().map_err(|Corrupted| "an empty sketch is corrupted")?;
@@ -255,73 +268,75 @@ impl Default for SketchBuf {
 }
 
 impl SketchBuf {
-    /// A sketch to which nothing was added.
+    /// Creates an empty sketch.
     pub(crate) fn new() -> SketchBuf {
         let mut bytes = vec![0; HEADER_BYTES];
         bytes[..MAGIC.len()].copy_from_slice(MAGIC);
         bytes[FORM_AT] = SPARSE;
-        let mut runs = FewRuns::default();
+        let mut runs = RunBuffer::default();
         runs.push(0, REGISTERS);
         bytes.extend_from_slice(runs.bytes());
         SketchBuf { bytes }
     }
 
-    /// A copy of a sketch.
+    /// Creates an owned copy of `sketch`.
     pub(crate) fn copy_of(sketch: Sketch<'_>) -> SketchBuf {
-        // Most elements make a sparse sketch longer by a few bytes.
+        // Reserve extra space, because most insertions grow a sparse sketch by a few bytes.
         let mut bytes = Vec::with_capacity(sketch.bytes.len() + 16);
         bytes.extend_from_slice(sketch.bytes);
         SketchBuf { bytes }
     }
 
-    /// Its bytes.
+    /// Returns the encoded sketch.
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The sketch, borrowed.
+    /// Returns a borrowed view of the sketch.
     pub(crate) fn borrow(&self) -> Sketch<'_> {
         Sketch { bytes: &self.bytes }
     }
 
-    /// Says that the count is out of date.
-    pub(crate) fn outdate(&mut self) {
+    /// Marks the cached count as stale.
+    pub(crate) fn mark_stale(&mut self) {
         self.bytes[STALE_AT] |= STALE;
     }
 
-    /// Adds an element; whether that changed the sketch. It takes the dense form rather than grow
-    /// beyond `sparse_max` bytes.
+    /// Adds an element and returns whether the sketch changed. A sparse sketch becomes dense
+    /// instead of growing beyond `sparse_max` bytes.
     ///
     /// # Errors
-    /// If its registers make no sense.
+    ///
+    /// Fails if the registers are malformed.
     pub(crate) fn add(&mut self, element: &[u8], sparse_max: usize) -> Result<bool, Corrupted> {
         if !self.borrow().is_dense() {
-            let (register, rank) = place(element);
-            let mut from = RunPlace::FIRST;
+            let (register, rank) = register_and_rank(element);
+            let mut from = RunPosition::FIRST;
             match self.raise_sparse(&mut from, register, rank, sparse_max)? {
-                Raised::No => return Ok(false),
-                Raised::Yes => return Ok(true),
-                Raised::NeedsDense => self.make_dense()?,
+                RaiseOutcome::No => return Ok(false),
+                RaiseOutcome::Yes => return Ok(true),
+                RaiseOutcome::NeedsDense => self.make_dense()?,
             }
         }
         Ok(add_to_dense(&mut self.bytes, std::iter::once(element)))
     }
 
-    /// Takes the dense form.
+    /// Converts the sketch to the dense encoding.
     ///
     /// # Errors
-    /// If the registers make no sense.
+    ///
+    /// Fails if the registers are malformed.
     pub(crate) fn make_dense(&mut self) -> Result<(), Corrupted> {
         if self.borrow().is_dense() {
             return Ok(());
         }
         let mut registers = [0; REGISTERS];
-        self.borrow().raise(&mut registers)?;
+        self.borrow().merge_into(&mut registers)?;
         self.set_dense(&registers);
         Ok(())
     }
 
-    /// Takes the dense form, with these registers.
+    /// Replaces the sketch's registers with `registers`, in the dense encoding.
     fn set_dense(&mut self, registers: &[u8; REGISTERS]) {
         self.bytes.truncate(HEADER_BYTES);
         self.bytes[FORM_AT] = DENSE;
@@ -330,23 +345,26 @@ impl SketchBuf {
         self.bytes.extend(fours.iter().flat_map(|four| pack(*four)));
     }
 
-    /// Raises the registers to these, none of which is lower than the sketch has it.
+    /// Raises the sketch's registers to `registers`. Each given rank must be at least the sketch's
+    /// current rank.
     ///
     /// # Errors
-    /// If its own make no sense.
+    ///
+    /// Fails if the sketch's registers are malformed.
     pub(crate) fn merge(
         &mut self,
         registers: &[u8; REGISTERS],
         sparse_max: usize,
     ) -> Result<(), Corrupted> {
-        self.outdate();
+        self.mark_stale();
         if self.borrow().is_dense() {
             self.set_dense(registers);
             return Ok(());
         }
-        let mut from = RunPlace::FIRST;
+        let mut from = RunPosition::FIRST;
         for (register, &rank) in registers.iter().enumerate().filter(|(_, rank)| **rank > 0) {
-            if self.raise_sparse(&mut from, register, rank, sparse_max)? == Raised::NeedsDense {
+            if self.raise_sparse(&mut from, register, rank, sparse_max)? == RaiseOutcome::NeedsDense
+            {
                 self.set_dense(registers);
                 return Ok(());
             }
@@ -354,72 +372,75 @@ impl SketchBuf {
         Ok(())
     }
 
-    /// Raises a register in the sparse form to a rank.
+    /// Raises a register of a sparse sketch to `rank`.
     ///
-    /// The search begins at the run `from`, all of which is before the register, unless it is the
-    /// first one; afterwards `from` is where the search for a later register may begin.
+    /// The search starts at the run `from`, which must be the first run or lie entirely before
+    /// `register`. On return, `from` is a valid starting point for any later register.
     fn raise_sparse(
         &mut self,
-        from: &mut RunPlace,
+        from: &mut RunPosition,
         register: usize,
         rank: u8,
         sparse_max: usize,
-    ) -> Result<Raised, Corrupted> {
+    ) -> Result<RaiseOutcome, Corrupted> {
         if rank > SPARSE_RANK_MAX {
-            return Ok(Raised::NeedsDense);
+            return Ok(RaiseOutcome::NeedsDense);
         }
         let bytes = &mut self.bytes;
         let RunFound { run, here, before, earlier } = find_run(bytes, *from, register)?;
-        // Runs are joined from the one before on: only the one before that is sure to stay as it is.
-        *from = earlier.unwrap_or(RunPlace::FIRST);
+        // Merging starts at the previous run, so only the run before that one is certain to be
+        // unchanged.
+        *from = earlier.unwrap_or(RunPosition::FIRST);
         if run.rank >= rank {
-            return Ok(Raised::No);
+            return Ok(RaiseOutcome::No);
         }
-        let mut runs = FewRuns::default();
+        let mut runs = RunBuffer::default();
         runs.push(run.rank, register - here.first);
         runs.push(rank, 1);
         runs.push(run.rank, here.first + run.registers - register - 1);
         let grown = bytes.len() + runs.len - run.bytes;
         if runs.len > run.bytes && grown > sparse_max {
-            return Ok(Raised::NeedsDense);
+            return Ok(RaiseOutcome::NeedsDense);
         }
         bytes.splice(here.at..here.at + run.bytes, runs.bytes().iter().copied());
         join_runs(bytes, before.map_or(HEADER_BYTES, |run| run.at));
         bytes[STALE_AT] |= STALE;
-        Ok(Raised::Yes)
+        Ok(RaiseOutcome::Yes)
     }
 }
 
-/// Registers of the sparse form that have the same rank and follow each other.
+/// A run of consecutive registers with equal rank in the sparse encoding.
 #[derive(Clone, Copy, Debug)]
 struct SparseRun {
-    /// 0 if they are empty.
+    /// The rank, or 0 for empty registers.
     rank: u8,
     registers: usize,
-    /// How many bytes tell of them.
+    /// The encoded size of the run: 1 or 2 bytes.
     bytes: usize,
 }
 
-/// Where a run is, and which register it begins with.
+/// The byte offset of a run and the index of its first register.
 #[derive(Clone, Copy, Debug)]
-struct RunPlace {
+struct RunPosition {
     at: usize,
     first: usize,
 }
 
-impl RunPlace {
-    const FIRST: RunPlace = RunPlace { at: HEADER_BYTES, first: 0 };
+impl RunPosition {
+    const FIRST: RunPosition = RunPosition { at: HEADER_BYTES, first: 0 };
 
-    /// The place behind the run that is here.
-    fn behind(self, run: SparseRun) -> RunPlace {
-        RunPlace { at: self.at + run.bytes, first: self.first + run.registers }
+    /// Returns the position after `run`, which starts at this position.
+    fn after(self, run: SparseRun) -> RunPosition {
+        RunPosition { at: self.at + run.bytes, first: self.first + run.registers }
     }
 }
 
-/// The run at a place of a sketch; nothing at its end, or if a part is missing.
+/// Decodes the run at byte offset `at`. Returns `None` at the end of the sketch or if the run is
+/// truncated.
 ///
-/// Whether a run has a rank is a matter of chance, so there is no branch on that. Whether it takes two
-/// bytes is easily predicted, and the search for a register need not wait for it.
+/// Whether a run has a rank is unpredictable, so that case is decoded without a branch. Whether it
+/// takes two bytes is predictable, so a branch lets the processor continue the search
+/// speculatively.
 #[inline]
 fn run_at(sketch: &[u8], at: usize) -> Option<SparseRun> {
     let byte = *sketch.get(at)?;
@@ -434,17 +455,18 @@ fn run_at(sketch: &[u8], at: usize) -> Option<SparseRun> {
     Some(SparseRun { rank, registers: usize::from(more) + 1, bytes: 1 })
 }
 
-/// The run that a register is in.
+/// The run that contains a register, with its position.
 struct RunFound {
     run: SparseRun,
-    here: RunPlace,
-    /// The run before it, and the one before that, as far as they were met.
-    before: Option<RunPlace>,
-    earlier: Option<RunPlace>,
+    here: RunPosition,
+    /// The positions of the previous run and of the run before it, if the search visited them.
+    before: Option<RunPosition>,
+    earlier: Option<RunPosition>,
 }
 
-/// Finds the run that a register is in, from a run on that is not behind it.
-fn find_run(sketch: &[u8], from: RunPlace, register: usize) -> Result<RunFound, Corrupted> {
+/// Finds the run that contains `register`. The search starts at `from`, which must not be past that
+/// run.
+fn find_run(sketch: &[u8], from: RunPosition, register: usize) -> Result<RunFound, Corrupted> {
     let mut here = skip_runs(sketch, from, register);
     let (mut before, mut earlier) = (None, None);
     loop {
@@ -453,52 +475,55 @@ fn find_run(sketch: &[u8], from: RunPlace, register: usize) -> Result<RunFound, 
             return Ok(RunFound { run, here, before, earlier });
         }
         earlier = before.replace(here);
-        here = here.behind(run);
+        here = here.after(run);
     }
 }
 
-/// A run that is some runs before the one that a register is in, if there are that many.
-fn skip_runs(sketch: &[u8], from: RunPlace, register: usize) -> RunPlace {
+/// Skips ahead eight runs at a time. Returns a position at least eight runs before the run that
+/// contains `register`, or `from` if that run is closer.
+fn skip_runs(sketch: &[u8], from: RunPosition, register: usize) -> RunPosition {
     let (mut last, mut here) = (from, from);
-    while let Some(next) = behind_eight(sketch, here).filter(|next| next.first <= register) {
+    while let Some(next) = skip_eight_runs(sketch, here).filter(|next| next.first <= register) {
         (last, here) = (here, next);
     }
     last
 }
 
-/// The place behind the next eight runs. They are taken together if each takes one byte, as most do in a
-/// sketch that is not nearly empty.
+/// Returns the position after the next eight runs. If each takes one byte, which is usual unless
+/// the sketch is nearly empty, they are decoded together as one `u64`.
 #[inline]
-fn behind_eight(sketch: &[u8], mut here: RunPlace) -> Option<RunPlace> {
+fn skip_eight_runs(sketch: &[u8], mut here: RunPosition) -> Option<RunPosition> {
     const ONES: u64 = 0x0101_0101_0101_0101;
     let runs = u64::from_le_bytes(*sketch.get(here.at..)?.first_chunk()?);
     let (ranked, high) = (runs >> 7 & ONES, runs >> 6 & ONES);
     if high & !ranked != 0 {
         for _ in 0..8 {
-            here = here.behind(run_at(sketch, here.at)?);
+            here = here.after(run_at(sketch, here.at)?);
         }
         return Some(here);
     }
-    // How many registers each has besides one: six bits, or two behind a rank.
+    // Extract each run's length minus one: six bits for an empty run, two bits for a run with a
+    // rank.
     let more = runs & (ONES * 0x3f - ranked * 0x3c);
     let pairs = (more & 0x00ff_00ff_00ff_00ff) + (more >> 8 & 0x00ff_00ff_00ff_00ff);
     let registers = 8 + (pairs.wrapping_mul(0x0001_0001_0001_0001) >> 48) as usize;
-    Some(RunPlace { at: here.at + 8, first: here.first + registers })
+    Some(RunPosition { at: here.at + 8, first: here.first + registers })
 }
 
-/// What a run becomes in which one register is raised: up to three runs, in bytes.
+/// A buffer for up to three encoded runs, which replace a run when one of its registers is raised.
 #[derive(Default)]
-struct FewRuns {
+struct RunBuffer {
     bytes: [u8; 5],
     len: usize,
 }
 
-impl FewRuns {
+impl RunBuffer {
     fn bytes(&self) -> &[u8] {
         &self.bytes[..self.len]
     }
 
-    /// Adds a run unless it has no registers. One with a rank has [`RANKED_RUN_MAX`] at most.
+    /// Appends a run unless `registers` is 0. A run with a non-zero rank must not exceed
+    /// [`RANKED_RUN_MAX`] registers.
     fn push(&mut self, rank: u8, registers: usize) {
         let Some(more) = registers.checked_sub(1) else { return };
         if rank == 0 && registers > EMPTY_RUN_MAX {
@@ -513,10 +538,12 @@ impl FewRuns {
     }
 }
 
-/// How many runs are looked at after a change, from the one before it on.
+/// The number of runs that are examined for merging after a change, starting at the run before the
+/// change.
 const JOINED_RUNS_MAX: usize = 5;
 
-/// Joins runs of the same rank that follow each other, where one run has room for them.
+/// Merges adjacent runs of equal non-zero rank, starting at byte offset `at`, if the result fits in
+/// one run.
 fn join_runs(sketch: &mut Vec<u8>, mut at: usize) {
     for _ in 0..JOINED_RUNS_MAX {
         let Some(run) = run_at(sketch, at) else { return };
@@ -532,14 +559,14 @@ fn join_runs(sketch: &mut Vec<u8>, mut at: usize) {
     }
 }
 
-/// The register and the rank of an element.
-fn place(element: &[u8]) -> (usize, u8) {
+/// Returns the register index and the rank of an element.
+fn register_and_rank(element: &[u8]) -> (usize, u8) {
     let hash = murmur(element);
     let rest = hash >> REGISTER_BITS | 1 << RANK_BITS;
     (hash as usize % REGISTERS, rest.trailing_zeros() as u8 + 1)
 }
 
-/// MurmurHash64A by Austin Appleby, with the seed that Redis has for sketches.
+/// Computes Austin Appleby's MurmurHash64A with the seed that Redis uses for sketches.
 fn murmur(element: &[u8]) -> u64 {
     const FACTOR: u64 = 0xc6a4_a793_5bd1_e995;
     const SHIFT: u32 = 47;
@@ -559,7 +586,7 @@ fn murmur(element: &[u8]) -> u64 {
     hash ^ hash >> SHIFT
 }
 
-/// A register of the dense form: six bits of up to two bytes.
+/// Reads a register of a dense sketch. Its six bits may span two bytes.
 fn rank_at(packed: &[u8], register: usize) -> u8 {
     let (at, shift) = (register * 6 / 8, register * 6 % 8);
     let next = packed.get(at + 1).copied().unwrap_or(0);
@@ -578,12 +605,13 @@ fn set_rank(packed: &mut [u8], register: usize, rank: u8) {
     }
 }
 
-/// Registers of the dense form, a byte each.
+/// Unpacks dense registers into one byte each.
 fn unpack(packed: &[u8], registers: &mut [u8; REGISTERS]) {
     let (sixes, _) = packed.as_chunks::<6>();
     let (eights, _) = registers.as_chunks_mut::<8>();
     for (eight, &[a, b, c, d, e, f]) in eights.iter_mut().zip(sixes) {
-        // Six bits each, then eight: halves move apart, then quarters, then eighths.
+        // Spread eight 6-bit values over eight bytes by separating halves, then quarters, then
+        // eighths.
         let bits = u64::from_le_bytes([a, b, c, d, e, f, 0, 0]);
         let bits = bits & 0xff_ffff | (bits & 0xffff_ff00_0000) << 8;
         let bits = bits & 0xfff_0000_0fff | (bits & 0xff_f000_00ff_f000) << 4;
@@ -592,12 +620,12 @@ fn unpack(packed: &[u8], registers: &mut [u8; REGISTERS]) {
     }
 }
 
-/// Four registers in the dense form.
+/// Packs four registers into three bytes of the dense encoding.
 fn pack([a, b, c, d]: [u8; 4]) -> [u8; 3] {
     [a | b << 6, b >> 2 | c << 4, c >> 4 | d << 2]
 }
 
-/// How many registers have each rank.
+/// The number of registers with each rank.
 struct Histogram {
     registers: [u32; 64],
 }
@@ -609,8 +637,8 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    /// The ranks of these registers. Neighbours are counted apart, for one addition to a number has
-    /// to wait for the last.
+    /// Builds the histogram of `registers`. Adjacent registers use separate counters, so that
+    /// consecutive increments do not depend on each other.
     fn of(registers: &[u8; REGISTERS]) -> Histogram {
         let mut apart = [[0_u32; 64]; 4];
         let (fours, _) = registers.as_chunks::<4>();
@@ -626,9 +654,8 @@ impl Histogram {
         histogram
     }
 
-    /// The number of different hashes that is likeliest to have left these ranks (Ertl's improved
-    /// raw estimator, algorithm 6). The order of the additions decides the last digits: it is
-    /// Redis's.
+    /// Estimates the cardinality with Ertl's improved raw estimator (algorithm 6). The additions
+    /// are in the same order as in Redis, because the order affects the last digits.
     fn estimate(&self) -> i64 {
         /// 1 / (2 ln 2)
         const ALPHA: f64 = 0.721_347_520_444_481_7;
@@ -640,12 +667,12 @@ impl Histogram {
         }
         sum += all * sigma(of_rank(0) / all);
         let estimate = (ALPHA * all * all / sum).round();
-        // Registers that no element leaves like that. C makes this number of what is too large.
+        // Only hand-crafted registers can overflow. Return `i64::MIN`, as Redis's C cast does.
         if estimate < i64::MAX as f64 { estimate as i64 } else { i64::MIN }
     }
 }
 
-/// What registers that are still empty add: `x + x^2 + 2 x^4 + 4 x^8 + ...`
+/// Computes the correction for empty registers: `x + x^2 + 2 x^4 + 4 x^8 + ...`
 fn sigma(mut x: f64) -> f64 {
     if x == 1.0 {
         return f64::INFINITY;
@@ -662,7 +689,7 @@ fn sigma(mut x: f64) -> f64 {
     }
 }
 
-/// What registers of the highest rank take away.
+/// Computes the correction for registers with the maximum rank.
 fn tau(mut x: f64) -> f64 {
     if x == 0.0 || x == 1.0 {
         return 0.0;
@@ -688,7 +715,7 @@ mod tests {
 
     fn counted(elements: std::ops::Range<u32>, sparse_max: usize) -> SketchBuf {
         let mut sketch = SketchBuf::new();
-        sketch.outdate();
+        sketch.mark_stale();
         for element in elements {
             sketch.add(format!("e{element}").as_bytes(), sparse_max).unwrap();
         }
@@ -697,12 +724,12 @@ mod tests {
 
     fn registers(sketch: &SketchBuf) -> [u8; REGISTERS] {
         let mut registers = [0; REGISTERS];
-        sketch.borrow().raise(&mut registers).unwrap();
+        sketch.borrow().merge_into(&mut registers).unwrap();
         registers
     }
 
-    /// What redis-server 7.0.15 makes of `e0`, `e1` and so on: the length of the string, its
-    /// checksum and the count.
+    /// The expected lengths, checksums and counts come from adding `e0`, `e1` and so on in
+    /// redis-server 7.0.15.
     #[test]
     fn the_same_elements_make_the_same_bytes_as_in_redis() {
         for (elements, length, checksum, count) in [
@@ -736,12 +763,13 @@ mod tests {
     }
 
     #[test]
-    fn a_union_holds_what_either_holds() {
-        // Sparse into sparse, beyond what the sparse form holds, and dense.
+    fn union_contains_both_sketches() {
+        // The cases are a sparse result, a result that outgrows the sparse encoding, and a dense
+        // destination.
         for (one, other) in [(0..300, 200..500), (0..1200, 1000..2400), (0..5000, 4000..4500)] {
             let (mut merged, source) = (counted(one, SPARSE_MAX), counted(other, SPARSE_MAX));
             let mut both = registers(&source);
-            merged.borrow().raise(&mut both).unwrap();
+            merged.borrow().merge_into(&mut both).unwrap();
             merged.merge(&both, SPARSE_MAX).unwrap();
             assert_eq!(registers(&merged), both);
             assert_eq!(merged.borrow().count(), Ok(estimate(&both)));
@@ -749,14 +777,14 @@ mod tests {
     }
 
     #[test]
-    fn a_merge_makes_what_raising_each_register_makes() {
+    fn merge_equals_raising_each_register() {
         let (mut merged, source) = (counted(0..600, SPARSE_MAX), counted(500..1100, SPARSE_MAX));
         let mut one_by_one = merged.clone();
         let mut both = registers(&source);
-        merged.borrow().raise(&mut both).unwrap();
+        merged.borrow().merge_into(&mut both).unwrap();
         merged.merge(&both, SPARSE_MAX).unwrap();
         for (register, &rank) in both.iter().enumerate().filter(|(_, rank)| **rank > 0) {
-            let mut from = RunPlace::FIRST;
+            let mut from = RunPosition::FIRST;
             one_by_one.raise_sparse(&mut from, register, rank, SPARSE_MAX).unwrap();
         }
         assert!(!merged.borrow().is_dense());
@@ -764,8 +792,8 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_count_the_same() {
-        assert_eq!(try_out(SPARSE_MAX), Ok(()));
+    fn sparse_and_dense_counts_agree() {
+        assert_eq!(self_test(SPARSE_MAX), Ok(()));
         let (sparse, dense) = (counted(0..9000, usize::MAX), counted(0..9000, 0));
         assert!(!sparse.borrow().is_dense() && dense.borrow().is_dense());
         assert_eq!(registers(&sparse), registers(&dense));
@@ -773,31 +801,31 @@ mod tests {
     }
 
     #[test]
-    fn ranks_that_no_element_leaves_are_counted_somehow() {
+    fn impossible_ranks_still_yield_a_count() {
         let mut dense = SketchBuf::new();
         for rank in 0..64 {
             dense.set_dense(&[rank; REGISTERS]);
-            dense.outdate();
+            dense.mark_stale();
             let count = dense.borrow().count().unwrap();
             assert!(count >= 0 || rank >= 49, "all of rank {rank}: {count}");
         }
     }
 
     #[test]
-    fn other_strings_are_no_sketches() {
+    fn invalid_headers_are_rejected() {
         let sketch = counted(0..100, SPARSE_MAX);
         for bytes in [&b""[..], b"HYLL", &sketch.bytes()[..15], b"HYLL\x00234567890123456", b"12"] {
-            assert_eq!(Sketch::read(bytes).unwrap_err(), NoSketch);
+            assert_eq!(Sketch::read(bytes).unwrap_err(), InvalidSketch);
         }
         let mut bytes = sketch.bytes().to_vec();
         assert!(Sketch::read(&bytes).is_ok());
         bytes[FORM_AT] = 2;
-        assert_eq!(Sketch::read(&bytes).unwrap_err(), NoSketch);
+        assert_eq!(Sketch::read(&bytes).unwrap_err(), InvalidSketch);
     }
 
     proptest! {
         #[test]
-        fn registers_of_any_bytes_are_refused_or_counted(
+        fn arbitrary_registers_are_rejected_or_counted(
             form in 0..2u8,
             runs in proptest::collection::vec(any::<u8>(), 0..60),
             filled in any::<bool>(),
@@ -809,19 +837,19 @@ mod tests {
             if form == DENSE {
                 bytes.resize(DENSE_BYTES, 0xff);
             } else if filled {
-                // Up to the last register, so that the runs make sense.
+                // Pad the runs to the last register, so that the sketch is well-formed.
                 let (mut at, mut first) = (HEADER_BYTES, 0);
                 while let Some(run) = run_at(&bytes, at) {
                     (at, first) = (at + run.bytes, first + run.registers);
                 }
                 bytes.truncate(at);
-                let mut rest = FewRuns::default();
+                let mut rest = RunBuffer::default();
                 rest.push(0, REGISTERS.saturating_sub(first));
                 bytes.extend(rest.bytes());
             }
             let sketch = Sketch::read(&bytes).unwrap();
             let mut raised = [0; REGISTERS];
-            prop_assert_eq!(sketch.raise(&mut raised).is_ok(), sketch.count().is_ok());
+            prop_assert_eq!(sketch.merge_into(&mut raised).is_ok(), sketch.count().is_ok());
             sketch.runs_as_text();
             let mut merged = SketchBuf::copy_of(sketch);
             if merged.merge(&raised, 40).is_ok() && sketch.count().is_ok() {

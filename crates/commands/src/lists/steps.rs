@@ -1,7 +1,8 @@
-//! Commands on lists of several partitions, in steps: only the elements that leave a list travel.
+//! The two-step forms of list commands whose keys span partitions. They transfer only the elements
+//! that may be popped, instead of whole lists.
 
 use super::{MultiPop, list_end};
-use crate::plan::DAMAGED;
+use crate::plan::MALFORMED_REPLY;
 use crate::reply::Reply;
 use crate::spec::{Steps, counted_keys};
 use quorate_batch::machine::Answered;
@@ -18,14 +19,15 @@ const RPOP: OpCode = OpCode(154);
 const LRANGE: OpCode = OpCode(157);
 const LINDEX: OpCode = OpCode(158);
 
-/// `LMPOP` asks every list for as many elements; for more than these the lists are gathered.
-const ASKED_MAX: usize = 128;
+/// The maximum `COUNT` for which `LMPOP` reads that many elements from every list. For a larger
+/// count, the whole lists are sent to the coordinator.
+const QUERIED_ELEMENTS_MAX: usize = 128;
 
-/// `LMOVE`.
+/// The steps of `LMOVE`.
 pub(crate) const MOVE: Steps = Steps {
-    ask: |args, ask| {
+    query: |args, ask| {
         if let (Ok(end), Ok(_)) = (list_end(args.get(2)), list_end(args.get(3))) {
-            ask_for_one([args.get(0), args.get(1)], end, ask);
+            query_move([args.get(0), args.get(1)], end, ask);
         }
     },
     conclude: |args, answers, reply, follows| {
@@ -34,41 +36,41 @@ pub(crate) const MOVE: Steps = Steps {
     },
 };
 
-/// `RPOPLPUSH`.
+/// The steps of `RPOPLPUSH`.
 pub(crate) const POP_AND_PUSH: Steps = Steps {
-    ask: |args, ask| ask_for_one([args.get(0), args.get(1)], ListEnd::Back, ask),
+    query: |args, ask| query_move([args.get(0), args.get(1)], ListEnd::Back, ask),
     conclude: |args, answers, reply, follows| {
         let ends = [ListEnd::Back, ListEnd::Front];
         move_one([args.get(0), args.get(1)], ends, answers, reply, follows);
     },
 };
 
-/// `LMPOP`.
-pub(super) const POP_FIRST: Steps = Steps { ask: ask_for_some::<0>, conclude: pop_first::<0> };
+/// The steps of `LMPOP`.
+pub(super) const POP_FIRST: Steps = Steps { query: query_ranges::<0>, conclude: pop_first::<0> };
 
-/// `BLMPOP`, whose number of keys is behind its timeout.
+/// The steps of `BLMPOP`, whose `numkeys` follows the timeout.
 pub(crate) const POP_FIRST_BLOCKING: Steps =
-    Steps { ask: ask_for_some::<1>, conclude: pop_first::<1> };
+    Steps { query: query_ranges::<1>, conclude: pop_first::<1> };
 
-/// `BLPOP`.
+/// The steps of `BLPOP`.
 pub(crate) const TAKE_FIRST: Steps = Steps {
-    ask: |args, ask| ask_each(args, b"0", ask),
+    query: |args, ask| query_each(args, b"0", ask),
     conclude: |args, answers, reply, follows| take_one(args, LPOP, answers, reply, follows),
 };
 
-/// `BRPOP`.
+/// The steps of `BRPOP`.
 pub(crate) const TAKE_LAST: Steps = Steps {
-    ask: |args, ask| ask_each(args, b"-1", ask),
+    query: |args, ask| query_each(args, b"-1", ask),
     conclude: |args, answers, reply, follows| take_one(args, RPOP, answers, reply, follows),
 };
 
-type Ask<'a> = dyn FnMut(&[u8], OpCode, &[&[u8]]) + 'a;
-type Follows<'a> = dyn FnMut(usize, OpCode, &[&[u8]]) + 'a;
+type EmitListQuery<'a> = dyn FnMut(&[u8], OpCode, &[&[u8]]) + 'a;
+type EmitListFollowUp<'a> = dyn FnMut(usize, OpCode, &[&[u8]]) + 'a;
 
-/// Asks the lists behind their number, which is the argument at `AT`, for what would leave them.
-fn ask_for_some<const AT: usize>(args: Args<'_>, ask: &mut Ask<'_>) {
+/// Queries each list for the elements that a pop would remove. `AT` is the index of `numkeys`.
+fn query_ranges<const AT: usize>(args: Args<'_>, ask: &mut EmitListQuery<'_>) {
     let Some(MultiPop { end, count }) = MultiPop::parse(args, AT).ok() else { return };
-    if count > ASKED_MAX {
+    if count > QUERIED_ELEMENTS_MAX {
         return;
     }
     let (first, last) = match end {
@@ -85,19 +87,19 @@ fn pop_first<const AT: usize>(
     args: Args<'_>,
     answers: &[Answered<'_>],
     reply: &mut Reply<'_>,
-    follows: &mut Follows<'_>,
+    follows: &mut EmitListFollowUp<'_>,
 ) {
     let Ok(MultiPop { end, .. }) = MultiPop::parse(args, AT) else {
-        return reply.error(DAMAGED);
+        return reply.error(MALFORMED_REPLY);
     };
-    let places = places_by_key(answers);
+    let places = indexes_by_key(answers);
     for key in counted_keys(args, AT).map(|at| args.get(at)) {
-        let Some(&place) = places.get(key) else { return reply.error(DAMAGED) };
-        let told = answers[place].reply;
-        if told.starts_with(b"-") {
-            return reply.raw(told);
+        let Some(&place) = places.get(key) else { return reply.error(MALFORMED_REPLY) };
+        let result = answers[place].reply;
+        if result.starts_with(b"-") {
+            return reply.raw(result);
         }
-        let Some(mut elements) = elements(told) else { return reply.error(DAMAGED) };
+        let Some(mut elements) = elements(result) else { return reply.error(MALFORMED_REPLY) };
         if elements.is_empty() {
             continue;
         }
@@ -114,38 +116,39 @@ fn pop_first<const AT: usize>(
     reply.nil_array();
 }
 
-/// Asks all lists but the last argument, a timeout, for their element at a place.
-fn ask_each(args: Args<'_>, place: &[u8], ask: &mut Ask<'_>) {
+/// Queries each list for its element at index `place`. The last argument is the timeout, not a key.
+fn query_each(args: Args<'_>, place: &[u8], ask: &mut EmitListQuery<'_>) {
     args.iter().take(args.len().saturating_sub(1)).for_each(|key| ask(key, LINDEX, &[key, place]));
 }
 
-/// Takes that element out of the first list that has it.
+/// Pops the queried element from the first non-empty list, and replies with the key and the
+/// element.
 fn take_one(
     args: Args<'_>,
     pops: OpCode,
     answers: &[Answered<'_>],
     reply: &mut Reply<'_>,
-    follows: &mut Follows<'_>,
+    follows: &mut EmitListFollowUp<'_>,
 ) {
-    let places = places_by_key(answers);
+    let places = indexes_by_key(answers);
     for key in args.iter().take(args.len().saturating_sub(1)) {
-        let Some(&place) = places.get(key) else { return reply.error(DAMAGED) };
-        let told = answers[place].reply;
-        if told.starts_with(b"-") {
-            return reply.raw(told);
+        let Some(&place) = places.get(key) else { return reply.error(MALFORMED_REPLY) };
+        let result = answers[place].reply;
+        if result.starts_with(b"-") {
+            return reply.raw(result);
         }
-        if element(told).is_some() {
+        if element(result).is_some() {
             follows(place, pops, &[key]);
             reply.array(2);
             reply.bulk(key);
-            return reply.raw(told);
+            return reply.raw(result);
         }
     }
     reply.nil_array();
 }
 
-/// Asks the first key for the element that would leave it, and the second whether it is a list.
-fn ask_for_one([from, to]: [&[u8]; 2], end: ListEnd, ask: &mut Ask<'_>) {
+/// Queries the source for the element to move, and checks the destination's type with `LLEN`.
+fn query_move([from, to]: [&[u8]; 2], end: ListEnd, ask: &mut EmitListQuery<'_>) {
     let place: &[u8] = if end == ListEnd::Front { b"0" } else { b"-1" };
     ask(from, LINDEX, &[from, place]);
     ask(to, LLEN, &[to]);
@@ -155,8 +158,8 @@ fn pops(end: ListEnd) -> OpCode {
     if end == ListEnd::Front { LPOP } else { RPOP }
 }
 
-/// Maps each key to the index of the first answer about it.
-pub(crate) fn places_by_key<'a>(answers: &[Answered<'a>]) -> BTreeMap<&'a [u8], usize> {
+/// Maps each key to the index of its first query result.
+pub(crate) fn indexes_by_key<'a>(answers: &[Answered<'a>]) -> BTreeMap<&'a [u8], usize> {
     let mut places = BTreeMap::new();
     for (place, answer) in answers.iter().enumerate() {
         places.entry(answer.op.args.get(0)).or_insert(place);
@@ -169,28 +172,28 @@ fn move_one(
     [end, other]: [ListEnd; 2],
     answers: &[Answered<'_>],
     reply: &mut Reply<'_>,
-    follows: &mut Follows<'_>,
+    follows: &mut EmitListFollowUp<'_>,
 ) {
-    let places = places_by_key(answers);
+    let places = indexes_by_key(answers);
     let (Some(&taken), Some(&put)) = (places.get(from), places.get(to)) else {
-        return reply.error(DAMAGED);
+        return reply.error(MALFORMED_REPLY);
     };
-    let (told, length) = (answers[taken].reply, answers[put].reply);
-    match element(told) {
-        // An error, or nothing there.
-        None => reply.raw(told),
-        // Nothing is taken out if it has nowhere to go.
+    let (result, length) = (answers[taken].reply, answers[put].reply);
+    match element(result) {
+        // The source has the wrong type or is empty.
+        None => reply.raw(result),
+        // The destination has the wrong type, so nothing is popped.
         Some(_) if length.starts_with(b"-") => reply.raw(length),
         Some((element, _)) => {
             let pushes = if other == ListEnd::Front { LPUSH } else { RPUSH };
             follows(taken, pops(end), &[from]);
             follows(put, pushes, &[to, element]);
-            reply.raw(told);
+            reply.raw(result);
         }
     }
 }
 
-/// The bytes of the string that a reply begins with, and what is behind it.
+/// Parses the bulk string at the start of `reply`. Returns its content and the remaining bytes.
 pub(crate) fn element(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     let end = memchr::memchr(b'\r', reply)?;
     let length = usize::try_from(parse_int(reply[..end].strip_prefix(b"$")?)?).ok()?;
@@ -198,7 +201,7 @@ pub(crate) fn element(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((element, behind.strip_prefix(b"\r\n")?))
 }
 
-/// The strings of an array, as they are encoded.
+/// Splits an array reply into its bulk strings, which remain encoded.
 fn elements(reply: &[u8]) -> Option<Vec<&[u8]>> {
     let end = memchr::memchr(b'\r', reply)?;
     let length = usize::try_from(parse_int(reply[..end].strip_prefix(b"*")?)?).ok()?;
@@ -217,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_are_taken_apart() {
+    fn parses_bulk_strings_and_arrays() {
         assert_eq!(element(b"$2\r\nab\r\n:1"), Some((&b"ab"[..], &b":1"[..])));
         assert_eq!(element(b"$-1\r\n"), None);
         assert_eq!(

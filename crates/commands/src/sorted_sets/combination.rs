@@ -1,8 +1,9 @@
-//! Unions, intersections and differences of sorted sets. Sets take part in them with a score of 1.
+//! Unions, intersections and differences of sorted sets. Plain sets are also accepted as inputs,
+//! with a score of 1 for each member.
 
-use super::answer_members;
+use super::reply_members;
 use crate::sets::Subtraction;
-use crate::{Answer, Call, CommandError, NOT_AN_INTEGER, SYNTAX, double};
+use crate::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, double};
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::set::SetRef;
@@ -11,15 +12,15 @@ use quorate_store::value::{ValueType, WrongType};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-/// How sorted sets are combined.
+/// A set operation on sorted sets.
 #[derive(Clone, Copy, PartialEq)]
-enum Joining {
+enum ZsetOperation {
     Union,
     Intersection,
     Difference,
 }
 
-/// What becomes of the scores of a member that several have.
+/// The rule for combining the scores of a member that appears in several inputs.
 #[derive(Clone, Copy)]
 enum Aggregate {
     Sum,
@@ -39,7 +40,7 @@ impl Aggregate {
     }
 }
 
-/// Redis takes a score that is not a number for zero.
+/// Maps NaN to zero, as Redis does for scores.
 fn not_nan(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
@@ -52,7 +53,7 @@ enum ScoredSource<'a> {
 }
 
 impl<'a> ScoredSource<'a> {
-    /// What the argument at `index` names; no members if there is nothing.
+    /// Returns the set at the argument `index`, or an empty set if the key is missing.
     fn of(call: &'a mut Call<'_>, index: usize) -> Result<ScoredSource<'a>, WrongType> {
         let key = call.key_at(index);
         let Some(item) = call.tables.get(key.table, key.hash, key.name) else {
@@ -89,42 +90,41 @@ impl<'a> ScoredSource<'a> {
     }
 }
 
-/// One that is combined: which argument names it, how many members it has, and by what its scores are
-/// multiplied.
+/// One input: its argument index, its number of members, and the multiplier for its scores.
 struct Operand {
     index: usize,
     len: usize,
     weight: f64,
 }
 
-/// What a command of this kind asks for.
-struct Combining {
-    how: Joining,
+/// A parsed union, intersection or difference command.
+struct CombineRequest {
+    how: ZsetOperation,
     parts: Vec<Operand>,
     aggregate: Aggregate,
     with_scores: bool,
     limit: usize,
 }
 
-/// What is made of the result, which decides about the options.
+/// The use of the result, which determines the options that the command accepts.
 #[derive(Clone, Copy, PartialEq)]
-enum Answering {
+enum CombineOutput {
     Listed,
     Stored,
     Counted,
 }
 
-impl Combining {
-    /// Reads the arguments from the number of keys on, and looks at what the keys hold: Redis does so
-    /// before it looks at the options.
+impl CombineRequest {
+    /// Parses the arguments from `numkeys` onwards. Checks the key types before the options, as
+    /// Redis does.
     fn read(
         call: &mut Call<'_>,
         name: &str,
-        how: Joining,
-        outcome: Answering,
-    ) -> Result<Combining, CommandError> {
+        how: ZsetOperation,
+        outcome: CombineOutput,
+    ) -> Result<CombineRequest, CommandError> {
         let args = call.args;
-        let at = usize::from(outcome == Answering::Stored);
+        let at = usize::from(outcome == CombineOutput::Stored);
         let number = parse_int(args.get(at)).ok_or(NOT_AN_INTEGER)?;
         if number < 1 {
             return Err(format!("ERR at least 1 input key is needed for '{name}' command").into());
@@ -139,13 +139,18 @@ impl Combining {
             parts.push(Operand { index, len: ScoredSource::of(call, index)?.len(), weight: 1.0 });
         }
         let (aggregate, with_scores, limit) = (Aggregate::Sum, false, 0);
-        let mut combining = Combining { how, parts, aggregate, with_scores, limit };
+        let mut combining = CombineRequest { how, parts, aggregate, with_scores, limit };
         combining.read_options(args, end, outcome)?;
         Ok(combining)
     }
 
-    fn read_options(&mut self, args: Args<'_>, mut at: usize, outcome: Answering) -> Answer {
-        let weighs = self.how != Joining::Difference && outcome != Answering::Counted;
+    fn read_options(
+        &mut self,
+        args: Args<'_>,
+        mut at: usize,
+        outcome: CombineOutput,
+    ) -> CommandResult {
+        let weighs = self.how != ZsetOperation::Difference && outcome != CombineOutput::Counted;
         while at < args.len() {
             let is = |name: &[u8]| args.get(at).eq_ignore_ascii_case(name);
             let left = args.len() - at - 1;
@@ -167,8 +172,10 @@ impl Combining {
                         () => return Err(SYNTAX.into()),
                     };
                 }
-                () if outcome == Answering::Listed && is(b"withscores") => self.with_scores = true,
-                () if outcome == Answering::Counted && left >= 1 && is(b"limit") => {
+                () if outcome == CombineOutput::Listed && is(b"withscores") => {
+                    self.with_scores = true
+                }
+                () if outcome == CombineOutput::Counted && left >= 1 && is(b"limit") => {
                     at += 1;
                     let limit =
                         parse_int(args.get(at)).and_then(|limit| usize::try_from(limit).ok());
@@ -181,15 +188,15 @@ impl Combining {
         Ok(())
     }
 
-    /// The members of the result with their scores, in order.
+    /// Returns the members of the result with their scores, in sorted order.
     fn combine(mut self, call: &mut Call<'_>) -> Result<Vec<(Vec<u8>, f64)>, CommandError> {
-        if self.how != Joining::Difference {
-            // The smallest decides how long an intersection takes. The order shows in the last digits of
-            // sums.
+        if self.how != ZsetOperation::Difference {
+            // Start from the smallest input, which bounds the cost of an intersection. The order
+            // also affects the rounding of summed scores.
             self.parts.sort_by_key(|part| part.len);
         }
         let mut members: Vec<(Vec<u8>, f64)> = match self.how {
-            Joining::Union => {
+            ZsetOperation::Union => {
                 let mut united: BTreeMap<Vec<u8>, f64> = BTreeMap::new();
                 for part in &self.parts {
                     ScoredSource::of(call, part.index)?.for_each(|member, score| {
@@ -202,7 +209,7 @@ impl Combining {
                 }
                 united.into_iter().collect()
             }
-            Joining::Intersection | Joining::Difference => self.sift(call)?,
+            ZsetOperation::Intersection | ZsetOperation::Difference => self.filter_first(call)?,
         };
         members.sort_unstable_by(|(member, score), (other, others)| {
             let scores = score.partial_cmp(others).unwrap_or(Ordering::Equal);
@@ -211,8 +218,9 @@ impl Combining {
         Ok(members)
     }
 
-    /// The members of the first that all others have, or none of them.
-    fn sift(&self, call: &mut Call<'_>) -> Result<Vec<(Vec<u8>, f64)>, CommandError> {
+    /// Returns the members of the first input that are in all other inputs (intersection) or in
+    /// none of them (difference).
+    fn filter_first(&self, call: &mut Call<'_>) -> Result<Vec<(Vec<u8>, f64)>, CommandError> {
         let mut members = Vec::new();
         let Some((first, others)) = self.parts.split_first() else { return Ok(members) };
         ScoredSource::of(call, first.index)?.for_each(|member, score| {
@@ -224,16 +232,16 @@ impl Combining {
                 break;
             }
             let source = ScoredSource::of(call, part.index)?;
-            if self.how == Joining::Difference && subtraction.should_collect(part.len) {
+            if self.how == ZsetOperation::Difference && subtraction.should_collect(part.len) {
                 source.for_each(|member, _| subtraction.collect(member));
                 continue;
             }
             members.retain_mut(|(member, score)| match (source.score(member), self.how) {
-                (Some(other), Joining::Intersection) => {
+                (Some(other), ZsetOperation::Intersection) => {
                     self.aggregate.add(score, part.weight * other);
                     true
                 }
-                (found, how) => found.is_none() && how == Joining::Difference,
+                (found, how) => found.is_none() && how == ZsetOperation::Difference,
             });
         }
         members.retain(|(member, _)| !subtraction.contains(member));
@@ -241,48 +249,52 @@ impl Combining {
     }
 }
 
-fn list(call: &mut Call<'_>, name: &str, how: Joining) -> Answer {
-    let combining = Combining::read(call, name, how, Answering::Listed)?;
+fn list(call: &mut Call<'_>, name: &str, how: ZsetOperation) -> CommandResult {
+    let combining = CombineRequest::read(call, name, how, CombineOutput::Listed)?;
     let with_scores = combining.with_scores;
     let members = combining.combine(call)?;
-    answer_members(&mut call.reply, members.len(), with_scores, members.into_iter());
+    reply_members(&mut call.reply, members.len(), with_scores, members.into_iter());
     Ok(())
 }
 
-fn store(call: &mut Call<'_>, name: &str, how: Joining) -> Answer {
-    let members = Combining::read(call, name, how, Answering::Stored)?.combine(call)?;
+fn store(call: &mut Call<'_>, name: &str, how: ZsetOperation) -> CommandResult {
+    let members = CombineRequest::read(call, name, how, CombineOutput::Stored)?.combine(call)?;
     super::store(call, &members)
 }
 
-pub(super) fn zunion(call: &mut Call<'_>) -> Answer {
-    list(call, "zunion", Joining::Union)
+pub(super) fn zunion(call: &mut Call<'_>) -> CommandResult {
+    list(call, "zunion", ZsetOperation::Union)
 }
 
-pub(super) fn zinter(call: &mut Call<'_>) -> Answer {
-    list(call, "zinter", Joining::Intersection)
+pub(super) fn zinter(call: &mut Call<'_>) -> CommandResult {
+    list(call, "zinter", ZsetOperation::Intersection)
 }
 
-pub(super) fn zdiff(call: &mut Call<'_>) -> Answer {
-    list(call, "zdiff", Joining::Difference)
+pub(super) fn zdiff(call: &mut Call<'_>) -> CommandResult {
+    list(call, "zdiff", ZsetOperation::Difference)
 }
 
-pub(super) fn zunionstore(call: &mut Call<'_>) -> Answer {
-    store(call, "zunionstore", Joining::Union)
+pub(super) fn zunionstore(call: &mut Call<'_>) -> CommandResult {
+    store(call, "zunionstore", ZsetOperation::Union)
 }
 
-pub(super) fn zinterstore(call: &mut Call<'_>) -> Answer {
-    store(call, "zinterstore", Joining::Intersection)
+pub(super) fn zinterstore(call: &mut Call<'_>) -> CommandResult {
+    store(call, "zinterstore", ZsetOperation::Intersection)
 }
 
-pub(super) fn zdiffstore(call: &mut Call<'_>) -> Answer {
-    store(call, "zdiffstore", Joining::Difference)
+pub(super) fn zdiffstore(call: &mut Call<'_>) -> CommandResult {
+    store(call, "zdiffstore", ZsetOperation::Difference)
 }
 
-pub(super) fn zintercard(call: &mut Call<'_>) -> Answer {
-    let mut combining =
-        Combining::read(call, "zintercard", Joining::Intersection, Answering::Counted)?;
+pub(super) fn zintercard(call: &mut Call<'_>) -> CommandResult {
+    let mut combining = CombineRequest::read(
+        call,
+        "zintercard",
+        ZsetOperation::Intersection,
+        CombineOutput::Counted,
+    )?;
     combining.parts.sort_by_key(|part| part.len);
-    let common = combining.sift(call)?.len();
+    let common = combining.filter_first(call)?.len();
     call.reply.count(if combining.limit == 0 { common } else { common.min(combining.limit) });
     Ok(())
 }

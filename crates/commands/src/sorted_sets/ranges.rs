@@ -1,13 +1,13 @@
-//! Ranges of sorted sets: by rank, by score, by member.
+//! Range commands on sorted sets: by rank, by score and by member (lexicographic).
 
-use super::answer_members;
-use crate::{Answer, Call, CommandError, NOT_AN_INTEGER, SYNTAX, double};
+use super::reply_members;
+use crate::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, double};
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::sorted_set::SortedSetRef;
 use std::ops::{Bound, Range};
 
-/// What a range is of.
+/// The property by which a range selects members.
 #[derive(Clone, Copy, PartialEq)]
 enum RangeKind {
     Rank,
@@ -15,21 +15,21 @@ enum RangeKind {
     Member,
 }
 
-/// A range as a client gave it.
+/// A parsed range.
 #[derive(Clone, Copy)]
-enum Within<'a> {
-    /// From one rank to another; negative ones count from the end.
+enum ZsetRange<'a> {
+    /// An inclusive range of ranks. Negative ranks count from the end.
     Ranks(i64, i64),
     Scores(Bound<f64>, Bound<f64>),
     Members(MemberBound<'a>, MemberBound<'a>),
 }
 
-/// An end of a range of members.
+/// One bound of a lexicographic range.
 #[derive(Clone, Copy)]
 enum MemberBound<'a> {
-    /// Before all members.
+    /// `-`, which sorts before all members.
     Least,
-    /// Behind them.
+    /// `+`, which sorts after all members.
     Greatest,
     At(Bound<&'a [u8]>),
 }
@@ -53,36 +53,37 @@ fn score_bound(word: &[u8]) -> Option<Bound<f64>> {
     }
 }
 
-impl<'a> Within<'a> {
-    /// Reads a range from its least to its greatest end.
-    fn read(kind: RangeKind, min: &'a [u8], max: &'a [u8]) -> Result<Within<'a>, CommandError> {
+impl<'a> ZsetRange<'a> {
+    /// Parses a range from its lower and upper bounds.
+    fn read(kind: RangeKind, min: &'a [u8], max: &'a [u8]) -> Result<ZsetRange<'a>, CommandError> {
         let both = match kind {
             RangeKind::Rank => {
                 let ranks = parse_int(min).zip(parse_int(max));
                 return Ok(ranks
-                    .map(|(start, stop)| Within::Ranks(start, stop))
+                    .map(|(start, stop)| ZsetRange::Ranks(start, stop))
                     .ok_or(NOT_AN_INTEGER)?);
             }
             RangeKind::Score => {
                 let scores = score_bound(min).zip(score_bound(max));
                 scores
-                    .map(|(min, max)| Within::Scores(min, max))
+                    .map(|(min, max)| ZsetRange::Scores(min, max))
                     .ok_or("ERR min or max is not a float")
             }
             RangeKind::Member => {
                 let members = MemberBound::read(min).zip(MemberBound::read(max));
-                let members = members.map(|(min, max)| Within::Members(min, max));
+                let members = members.map(|(min, max)| ZsetRange::Members(min, max));
                 members.ok_or("ERR min or max not valid string range item")
             }
         };
         Ok(both?)
     }
 
-    /// The ranks that it means in a sorted set, whose order is turned round if it is read in `reverse`.
+    /// Returns the ascending ranks that the range selects in `set`. With `reverse`, the range is
+    /// interpreted in descending order.
     fn ranks(self, set: SortedSetRef<'_>, reverse: bool) -> Range<usize> {
         let len = set.len();
         match self {
-            Within::Ranks(start, stop) => {
+            ZsetRange::Ranks(start, stop) => {
                 let from_start = |rank: i64| match rank {
                     0.. => rank as u64 as usize,
                     _ => len.saturating_sub(usize::try_from(rank.unsigned_abs()).unwrap_or(len)),
@@ -93,11 +94,10 @@ impl<'a> Within<'a> {
                 let start = from_start(start).min(end);
                 if reverse { len - end..len - start } else { start..end }
             }
-            Within::Scores(min, max) => set.ranks_by_score(min, max),
-            Within::Members(MemberBound::Greatest, _) | Within::Members(_, MemberBound::Least) => {
-                0..0
-            }
-            Within::Members(min, max) => {
+            ZsetRange::Scores(min, max) => set.ranks_by_score(min, max),
+            ZsetRange::Members(MemberBound::Greatest, _)
+            | ZsetRange::Members(_, MemberBound::Least) => 0..0,
+            ZsetRange::Members(min, max) => {
                 let bound = |bound| match bound {
                     MemberBound::At(bound) => bound,
                     MemberBound::Least | MemberBound::Greatest => Bound::Unbounded,
@@ -108,20 +108,21 @@ impl<'a> Within<'a> {
     }
 }
 
-/// What `ZRANGE` and its like ask for.
+/// The parsed arguments of `ZRANGE` and its variants.
 struct RangeQuery<'a> {
-    within: Within<'a>,
+    bounds: ZsetRange<'a>,
     reverse: bool,
     with_scores: bool,
-    /// Members that are left out at first; a negative number leaves out all.
+    /// The number of members to skip. A negative number skips all.
     offset: i64,
-    /// Members that follow at most; a negative number means all.
+    /// The maximum number of members to return. A negative number means no limit.
     limit: i64,
 }
 
 impl<'a> RangeQuery<'a> {
-    /// Reads the arguments from the range's first end on. What is known beforehand of kind and direction is
-    /// no option.
+    /// Parses the arguments, starting with the first bound at index `first`. `known` is the kind
+    /// and direction if the command name implies them, in which case `BYSCORE`, `BYLEX` and `REV`
+    /// are rejected.
     fn read(
         args: Args<'a>,
         first: usize,
@@ -158,20 +159,20 @@ impl<'a> RangeQuery<'a> {
             );
         }
         if kind == RangeKind::Rank {
-            // It may stand beside a limit that says nothing.
+            // A range by rank accepts `LIMIT offset -1`, but ignores the offset.
             offset = 0;
         }
         let (mut min, mut max) = (args.get(first), args.get(first + 1));
         if reverse && kind != RangeKind::Rank {
             (min, max) = (max, min);
         }
-        let within = Within::read(kind, min, max)?;
-        Ok(RangeQuery { within, reverse, with_scores, offset, limit })
+        let bounds = ZsetRange::read(kind, min, max)?;
+        Ok(RangeQuery { bounds, reverse, with_scores, offset, limit })
     }
 
-    /// The ranks asked for.
+    /// Returns the selected ranks, after applying the offset and limit.
     fn ranks(&self, set: SortedSetRef<'_>) -> Range<usize> {
-        let Range { start, end } = self.within.ranks(set, self.reverse);
+        let Range { start, end } = self.bounds.ranks(set, self.reverse);
         let skipped =
             usize::try_from(self.offset).map_or(end - start, |offset| offset.min(end - start));
         let left = end - start - skipped;
@@ -184,49 +185,49 @@ impl<'a> RangeQuery<'a> {
     }
 }
 
-fn answer_range(call: &mut Call<'_>, known: Option<(RangeKind, bool)>) -> Answer {
+fn reply_range(call: &mut Call<'_>, known: Option<(RangeKind, bool)>) -> CommandResult {
     let query = RangeQuery::read(call.args, 1, known, false)?;
     let set = call.tables.sorted_set(call.key())?;
     let ranks = query.ranks(set);
     let (count, members) = (ranks.len(), set.range(ranks));
     if query.reverse {
-        answer_members(&mut call.reply, count, query.with_scores, members.rev());
+        reply_members(&mut call.reply, count, query.with_scores, members.rev());
     } else {
-        answer_members(&mut call.reply, count, query.with_scores, members);
+        reply_members(&mut call.reply, count, query.with_scores, members);
     }
     Ok(())
 }
 
-pub(super) fn zrange(call: &mut Call<'_>) -> Answer {
-    answer_range(call, None)
+pub(super) fn zrange(call: &mut Call<'_>) -> CommandResult {
+    reply_range(call, None)
 }
 
-pub(super) fn zrevrange(call: &mut Call<'_>) -> Answer {
-    answer_range(call, Some((RangeKind::Rank, true)))
+pub(super) fn zrevrange(call: &mut Call<'_>) -> CommandResult {
+    reply_range(call, Some((RangeKind::Rank, true)))
 }
 
-pub(super) fn zrangebyscore(call: &mut Call<'_>) -> Answer {
-    answer_range(call, Some((RangeKind::Score, false)))
+pub(super) fn zrangebyscore(call: &mut Call<'_>) -> CommandResult {
+    reply_range(call, Some((RangeKind::Score, false)))
 }
 
-pub(super) fn zrevrangebyscore(call: &mut Call<'_>) -> Answer {
-    answer_range(call, Some((RangeKind::Score, true)))
+pub(super) fn zrevrangebyscore(call: &mut Call<'_>) -> CommandResult {
+    reply_range(call, Some((RangeKind::Score, true)))
 }
 
-pub(super) fn zrangebylex(call: &mut Call<'_>) -> Answer {
-    answer_range(call, Some((RangeKind::Member, false)))
+pub(super) fn zrangebylex(call: &mut Call<'_>) -> CommandResult {
+    reply_range(call, Some((RangeKind::Member, false)))
 }
 
-pub(super) fn zrevrangebylex(call: &mut Call<'_>) -> Answer {
-    answer_range(call, Some((RangeKind::Member, true)))
+pub(super) fn zrevrangebylex(call: &mut Call<'_>) -> CommandResult {
+    reply_range(call, Some((RangeKind::Member, true)))
 }
 
-/// Whether `ZRANGESTORE` understands its arguments.
-pub(super) fn check_store(args: Args<'_>) -> Answer {
+/// Validates the arguments of `ZRANGESTORE`.
+pub(super) fn check_store(args: Args<'_>) -> CommandResult {
     RangeQuery::read(args, 2, None, true).map(|_| ())
 }
 
-pub(super) fn zrangestore(call: &mut Call<'_>) -> Answer {
+pub(super) fn zrangestore(call: &mut Call<'_>) -> CommandResult {
     let query = RangeQuery::read(call.args, 2, None, true)?;
     let set = call.tables.sorted_set(call.key_at(1))?;
     let members = set.range(query.ranks(set)).map(|(member, score)| (member.to_vec(), score));
@@ -234,29 +235,29 @@ pub(super) fn zrangestore(call: &mut Call<'_>) -> Answer {
     super::store(call, &members)
 }
 
-fn answer_count(call: &mut Call<'_>, kind: RangeKind) -> Answer {
-    let within = Within::read(kind, call.args.get(1), call.args.get(2))?;
+fn reply_count(call: &mut Call<'_>, kind: RangeKind) -> CommandResult {
+    let bounds = ZsetRange::read(kind, call.args.get(1), call.args.get(2))?;
     let set = call.tables.sorted_set(call.key())?;
-    call.reply.count(within.ranks(set, false).len());
+    call.reply.count(bounds.ranks(set, false).len());
     Ok(())
 }
 
-pub(super) fn zcount(call: &mut Call<'_>) -> Answer {
-    answer_count(call, RangeKind::Score)
+pub(super) fn zcount(call: &mut Call<'_>) -> CommandResult {
+    reply_count(call, RangeKind::Score)
 }
 
-pub(super) fn zlexcount(call: &mut Call<'_>) -> Answer {
-    answer_count(call, RangeKind::Member)
+pub(super) fn zlexcount(call: &mut Call<'_>) -> CommandResult {
+    reply_count(call, RangeKind::Member)
 }
 
-fn remove_range(call: &mut Call<'_>, kind: RangeKind) -> Answer {
-    let within = Within::read(kind, call.args.get(1), call.args.get(2))?;
+fn remove_range(call: &mut Call<'_>, kind: RangeKind) -> CommandResult {
+    let bounds = ZsetRange::read(kind, call.args.get(1), call.args.get(2))?;
     let key = call.key();
     let set = call.tables.sorted_set(key)?;
-    let (members, ranks) = (set.len(), within.ranks(set, false));
+    let (members, ranks) = (set.len(), bounds.ranks(set, false));
     let removed = ranks.len();
     if removed == members {
-        // As a whole it is freed in steps.
+        // Remove the whole key, so that the set is freed incrementally.
         call.tables.remove(key.table, key.hash, key.name);
     } else {
         call.tables.edit_sorted_set(key, |set| set.remove_ranks(ranks, |_, _| ()))?;
@@ -265,14 +266,14 @@ fn remove_range(call: &mut Call<'_>, kind: RangeKind) -> Answer {
     Ok(())
 }
 
-pub(super) fn zremrangebyrank(call: &mut Call<'_>) -> Answer {
+pub(super) fn zremrangebyrank(call: &mut Call<'_>) -> CommandResult {
     remove_range(call, RangeKind::Rank)
 }
 
-pub(super) fn zremrangebyscore(call: &mut Call<'_>) -> Answer {
+pub(super) fn zremrangebyscore(call: &mut Call<'_>) -> CommandResult {
     remove_range(call, RangeKind::Score)
 }
 
-pub(super) fn zremrangebylex(call: &mut Call<'_>) -> Answer {
+pub(super) fn zremrangebylex(call: &mut Call<'_>) -> CommandResult {
     remove_range(call, RangeKind::Member)
 }

@@ -1,11 +1,12 @@
-//! Commands on sorted sets of several partitions, in steps: only members that move travel.
+//! The two-step forms of sorted set commands whose keys span partitions. They transfer only the
+//! affected members, instead of whole sets.
 
 use super::{PopOptions, ScoreEnd};
 use crate::double;
-use crate::lists::steps::{element, places_by_key};
-use crate::plan::DAMAGED;
+use crate::lists::steps::{element, indexes_by_key};
+use crate::plan::MALFORMED_REPLY;
 use crate::spec::{CommandGroup, DENYOOM, Doc, KEY, Spec, Split, Steps, WRITE, counted_keys, data};
-use crate::{Answer, Call, fallible};
+use crate::{Call, CommandResult, fallible};
 use quorate_batch::OpCode;
 use quorate_batch::machine::Answered;
 use quorate_store::number::parse_int;
@@ -18,26 +19,27 @@ const ZREVRANGE: OpCode = OpCode(241);
 const ZPOPMIN: OpCode = OpCode(250);
 const ZPOPMAX: OpCode = OpCode(251);
 
-/// Operations that no client can name.
+/// Internal operations, which clients cannot call by name.
 #[rustfmt::skip]
 pub(crate) const OPERATIONS: &[Spec] = &[
     Spec { name: "(fill)", arity: -4, flags: WRITE | DENYOOM, keys: KEY, run: data(262, fallible!(fill), Split::Single),
         doc: Doc { group: CommandGroup::SortedSet, since: "7.0.0", complexity: "O(n log n)", summary: "Gives a key a sorted set, whatever it holds.", syntax: "" } },
 ];
 
-fn fill(call: &mut Call<'_>) -> Answer {
+fn fill(call: &mut Call<'_>) -> CommandResult {
     call.remove();
     super::zadd(call)
 }
 
-/// `ZMPOP` asks every sorted set for as many members; for more than these they are gathered.
-const ASKED_MAX: usize = 128;
+/// The maximum `COUNT` for which `ZMPOP` reads that many members from every sorted set. For a
+/// larger count, the whole sets are sent to the coordinator.
+const QUERIED_MEMBERS_MAX: usize = 128;
 
-/// `ZMPOP`.
+/// The steps of `ZMPOP`.
 pub(super) const POP_FIRST: Steps = Steps {
-    ask: |args, ask| {
+    query: |args, ask| {
         let Ok(PopOptions { end, count, .. }) = PopOptions::read(args, 0) else { return };
-        if count > ASKED_MAX {
+        if count > QUERIED_MEMBERS_MAX {
             return;
         }
         let lists = if end == ScoreEnd::Min { ZRANGE } else { ZREVRANGE };
@@ -48,16 +50,16 @@ pub(super) const POP_FIRST: Steps = Steps {
     },
     conclude: |args, answers, reply, follows| {
         let Ok(PopOptions { end, .. }) = PopOptions::read(args, 0) else {
-            return reply.error(DAMAGED);
+            return reply.error(MALFORMED_REPLY);
         };
-        let places = places_by_key(answers);
+        let places = indexes_by_key(answers);
         for key in counted_keys(args, 0).map(|at| args.get(at)) {
-            let Some(&place) = places.get(key) else { return reply.error(DAMAGED) };
-            let told = answers[place].reply;
-            if told.starts_with(b"-") {
-                return reply.raw(told);
+            let Some(&place) = places.get(key) else { return reply.error(MALFORMED_REPLY) };
+            let result = answers[place].reply;
+            if result.starts_with(b"-") {
+                return reply.raw(result);
             }
-            let Some(members) = scored(told) else { return reply.error(DAMAGED) };
+            let Some(members) = scored(result) else { return reply.error(MALFORMED_REPLY) };
             if members.is_empty() {
                 continue;
             }
@@ -69,7 +71,8 @@ pub(super) const POP_FIRST: Steps = Steps {
             for (member, score) in members {
                 reply.array(2);
                 reply.bulk(member);
-                // What was written with seventeen digits is read as the same number.
+                // Scores are formatted with up to 17 significant digits, so parsing restores the
+                // exact value.
                 reply.double(double::parse(score).unwrap_or_default());
             }
             return;
@@ -78,11 +81,12 @@ pub(super) const POP_FIRST: Steps = Steps {
     },
 };
 
-/// `ZRANGESTORE`.
+/// The steps of `ZRANGESTORE`.
 pub(super) const STORE_RANGE: Steps = Steps {
-    ask: |args, ask| {
+    query: |args, ask| {
         let (destination, source) = (args.get(0), args.get(1));
-        // Ranges of members are not listed with scores; and options may make no sense.
+        // Fall back to transferring whole values if the options are invalid, or for `BYLEX`, which
+        // does not support `WITHSCORES`.
         let is_by_member = args.iter().skip(4).any(|word| word.eq_ignore_ascii_case(b"bylex"));
         if is_by_member || super::ranges::check_store(args).is_err() {
             return;
@@ -95,16 +99,16 @@ pub(super) const STORE_RANGE: Steps = Steps {
     conclude: |args, answers, reply, follows| {
         let (destination, source) = (args.get(0), args.get(1));
         let is_list = |answer: &&Answered<'_>| answer.op.head.code == ZRANGE;
-        let (Some(told), Some(place)) = (
+        let (Some(result), Some(place)) = (
             answers.iter().find(is_list).filter(|answer| answer.op.args.get(0) == source),
             answers.iter().position(|answer| answer.op.head.code == EXISTS),
         ) else {
-            return reply.error(DAMAGED);
+            return reply.error(MALFORMED_REPLY);
         };
-        if told.reply.starts_with(b"-") {
-            return reply.raw(told.reply);
+        if result.reply.starts_with(b"-") {
+            return reply.raw(result.reply);
         }
-        let Some(members) = scored(told.reply) else { return reply.error(DAMAGED) };
+        let Some(members) = scored(result.reply) else { return reply.error(MALFORMED_REPLY) };
         if members.is_empty() {
             follows(place, DEL, &[destination]);
         } else {
@@ -116,7 +120,7 @@ pub(super) const STORE_RANGE: Steps = Steps {
     },
 };
 
-/// The members and scores of a list of them, in either protocol.
+/// Parses a `WITHSCORES` reply, in RESP2 or RESP3, into members and scores.
 fn scored(reply: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
     let (length, mut rest) = line(reply, b"*")?;
     let length = usize::try_from(parse_int(length)?).ok()?;
@@ -136,7 +140,8 @@ fn scored(reply: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
     (words == length).then_some(members)
 }
 
-/// What stands behind the mark of a reply of one line, and what is behind that.
+/// Parses a line that starts with the type byte `mark`. Returns its content and the remaining
+/// bytes.
 fn line<'r>(reply: &'r [u8], mark: &[u8]) -> Option<(&'r [u8], &'r [u8])> {
     let end = memchr::memchr(b'\r', reply)?;
     Some((reply[..end].strip_prefix(mark)?, reply.get(end + 2..)?))
@@ -147,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_are_read_in_both_protocols() {
+    fn parses_scored_members_in_both_protocols() {
         let members = [(&b"a"[..], &b"1"[..]), (b"", b"inf")];
         let flat = b"*4\r\n$1\r\na\r\n$1\r\n1\r\n$0\r\n\r\n$3\r\ninf\r\n";
         let pairs = b"*2\r\n*2\r\n$1\r\na\r\n,1\r\n*2\r\n$0\r\n\r\n,inf\r\n";

@@ -1,13 +1,14 @@
-//! Consumer groups: `XGROUP`, and what becomes of entries that are delivered and not acknowledged.
+//! Consumer groups: `XGROUP`, and the commands on pending entries, which are delivered but not yet
+//! acknowledged.
 
 use super::{
-    Answer, Call, CommandError, SYNTAX, checked_name, count, integer, no_group, parse_any_id,
-    parse_end, parse_id, parse_ids, parse_start, put_entry, put_id,
+    Call, CommandError, CommandResult, SYNTAX, checked_name, count, integer, no_group,
+    parse_any_id, parse_end, parse_id, parse_ids, parse_start, put_entry, put_id,
 };
 use crate::argv::Argv;
-use crate::client::{Client, Then};
-use crate::facts::Facts;
+use crate::client::{Client, SessionAction};
 use crate::reply::Reply;
+use crate::stats::NodeStats;
 use quorate_base::ids::Millis;
 use quorate_store::stream::{
     Delivery, EntryId, EntryLog, GroupMut, GroupRef, PendingEntry, idle, increment,
@@ -17,30 +18,31 @@ use quorate_store::tables::KeyRef;
 const NO_KEY: &str = "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you \
                       may want to use the MKSTREAM option to create an empty stream automatically.";
 
-/// The key behind a subcommand.
+/// Returns the key that follows the subcommand.
 pub(super) fn key_of<'a>(call: &Call<'a>) -> KeyRef<'a> {
     KeyRef { table: call.table, hash: call.hash, name: call.args.get(1) }
 }
 
-/// The error for a group that a stream does not have.
+/// Returns the error for a group that the stream does not have.
 pub(super) fn unknown_group(key: &[u8], group: &[u8]) -> CommandError {
     no_group("NOGROUP No such consumer group '", group, "' for key name '", key, "'")
 }
 
-/// The same where the stream may be what is missing.
+/// Returns the error for a missing stream or group.
 fn unknown_key_or_group(key: &[u8], group: &[u8]) -> CommandError {
     no_group("NOGROUP No such key '", key, "' or consumer group '", group, "'")
 }
 
-/// Options that a subcommand does not take.
-pub(super) fn wrong_words(container: &str, subcommand: &[u8]) -> CommandError {
+/// Returns the error for invalid arguments to a subcommand.
+pub(super) fn wrong_arguments(container: &str, subcommand: &[u8]) -> CommandError {
     let mut text = b"ERR unknown subcommand or wrong number of arguments for '".to_vec();
     text.extend_from_slice(super::super::clip(subcommand, usize::MAX));
     text.extend_from_slice(format!("'. Try {container} HELP.").as_bytes());
     text.into()
 }
 
-/// The options of `XGROUP CREATE` and `SETID`: whether a stream is made, and how much the group has read.
+/// Parses the options of `XGROUP CREATE` and `SETID`. Returns whether `MKSTREAM` was given, and the
+/// `ENTRIESREAD` value.
 fn options(call: &Call<'_>, creates: bool) -> Result<(bool, Option<u64>), CommandError> {
     let args = call.args;
     let (mut makes, mut read) = (false, None);
@@ -60,7 +62,7 @@ fn options(call: &Call<'_>, creates: bool) -> Result<(bool, Option<u64>), Comman
             };
             at += 2;
         } else {
-            return Err(wrong_words("XGROUP", args.get(0)));
+            return Err(wrong_arguments("XGROUP", args.get(0)));
         }
     }
     Ok((makes, read))
@@ -71,7 +73,7 @@ fn at_most_added(read: Option<u64>, log: &EntryLog) -> Option<u64> {
     read.map(|read| read.min(log.added()))
 }
 
-pub(super) fn create(call: &mut Call<'_>) -> Answer {
+pub(super) fn create(call: &mut Call<'_>) -> CommandResult {
     let (makes, read) = options(call, true)?;
     let (args, key) = (call.args, key_of(call));
     checked_name(call, args.get(2))?;
@@ -86,7 +88,7 @@ pub(super) fn create(call: &mut Call<'_>) -> Answer {
         if stream.get().is_some_and(|stream| stream.group(args.get(2)).is_some()) {
             return Err(CommandError::from("BUSYGROUP Consumer Group name already exists"));
         }
-        let stream = stream.make();
+        let stream = stream.get_or_create();
         stream.create_group(args.get(2), last, at_most_added(read, stream.log()));
         Ok(())
     })??;
@@ -94,7 +96,7 @@ pub(super) fn create(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// Changes the group that the words of a subcommand name.
+/// Applies `edit` to the group named in a subcommand's arguments.
 fn edit<R>(
     call: &mut Call<'_>,
     edit: impl FnOnce(&mut GroupMut<'_>) -> R,
@@ -106,13 +108,13 @@ fn edit<R>(
             return Err(unknown_group(key.name, name));
         }
         stream
-            .change()
+            .get_mut()
             .and_then(|stream| stream.edit_group(name, edit))
             .ok_or_else(|| unknown_group(key.name, name))
     })?
 }
 
-pub(super) fn set_id(call: &mut Call<'_>) -> Answer {
+pub(super) fn set_id(call: &mut Call<'_>) -> CommandResult {
     let (_, read) = options(call, false)?;
     let word = call.args.get(3);
     edit(call, |group| {
@@ -127,38 +129,38 @@ pub(super) fn set_id(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-pub(super) fn destroy(call: &mut Call<'_>) -> Answer {
+pub(super) fn destroy(call: &mut Call<'_>) -> CommandResult {
     let (key, name) = (key_of(call), call.args.get(2));
     let destroyed = call.tables.edit_stream(key, |stream| {
         let found = stream.get().ok_or(NO_KEY)?.group(name).is_some();
-        Ok::<bool, &str>(found && stream.change().is_some_and(|stream| stream.destroy_group(name)))
+        Ok::<bool, &str>(found && stream.get_mut().is_some_and(|stream| stream.destroy_group(name)))
     })??;
     call.reply.int(i64::from(destroyed));
     Ok(())
 }
 
-pub(super) fn create_consumer(call: &mut Call<'_>) -> Answer {
+pub(super) fn create_consumer(call: &mut Call<'_>) -> CommandResult {
     let (name, now) = (checked_name(call, call.args.get(3))?, call.now);
     let (_, new) = edit(call, |group| group.add_consumer(name, now))?;
     call.reply.int(i64::from(new));
     Ok(())
 }
 
-pub(super) fn delete_consumer(call: &mut Call<'_>) -> Answer {
+pub(super) fn delete_consumer(call: &mut Call<'_>) -> CommandResult {
     let name = call.args.get(3);
     let pending = edit(call, |group| group.remove_consumer(name))?;
     call.reply.count(pending.unwrap_or(0));
     Ok(())
 }
 
-pub(super) fn xack(call: &mut Call<'_>) -> Answer {
+pub(super) fn xack(call: &mut Call<'_>) -> CommandResult {
     let (args, key) = (call.args, call.key());
     if call.tables.stream(key)?.and_then(|stream| stream.group(args.get(1))).is_none() {
         call.reply.int(0);
         return Ok(());
     }
     let ids = parse_ids(args, 2)?;
-    // Where there is nothing to be acknowledged nothing changes.
+    // Avoid marking the stream as changed if none of the entries is pending.
     let group = call.tables.stream(key)?.and_then(|stream| stream.group(args.get(1)));
     let is_pending = |id: &EntryId| {
         let next = group.as_ref().and_then(|group| group.pending(*id).next());
@@ -169,7 +171,7 @@ pub(super) fn xack(call: &mut Call<'_>) -> Answer {
         return Ok(());
     }
     let acknowledged = call.tables.edit_stream(key, |stream| {
-        stream.change()?.edit_group(args.get(1), |group| {
+        stream.get_mut()?.edit_group(args.get(1), |group| {
             ids.iter().filter(|id| group.acknowledge(**id)).count()
         })
     })?;
@@ -177,20 +179,21 @@ pub(super) fn xack(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// What becomes of an entry that is claimed.
+/// The options of `XCLAIM` and `XAUTOCLAIM`.
 struct ClaimOptions {
-    /// It must have been pending for so long.
+    /// The minimum idle time of a claimed entry, in milliseconds.
     min_idle: u64,
-    /// Nothing but its id is answered, and it was not delivered once more.
+    /// Whether to return only IDs and leave the delivery counts unchanged (`JUSTID`).
     just_id: bool,
-    /// When it counts as delivered.
+    /// The delivery time to record.
     time: Millis,
-    /// How often, if that is said.
+    /// The delivery count to record, if `RETRYCOUNT` was given.
     count: Option<u64>,
 }
 
 impl ClaimOptions {
-    /// Gives an entry to a consumer and answers it; unless it was delivered too lately.
+    /// Assigns an entry to a consumer and writes it to the reply. Returns false if the entry was
+    /// delivered too recently or no longer exists.
     fn claim(
         &self,
         group: &mut GroupMut<'_>,
@@ -204,10 +207,10 @@ impl ClaimOptions {
             return false;
         }
         let Some(entry) = group.log.get(id) else { return false };
-        // One that gets nothing is not created, and was not seen.
+        // The consumer is created, and its seen time updated, only if it claims an entry.
         let (consumer, _) = group.add_consumer(consumer, now);
-        group.see(consumer, now);
-        // One that is forced to be pending counts as delivered once by then.
+        group.touch_consumer(consumer, now);
+        // An entry that `FORCE` makes pending starts with a delivery count of 1.
         let before = delivery.map_or(1, |delivery| delivery.count);
         let again = if self.just_id { before } else { increment(before) };
         let count = self.count.unwrap_or(again);
@@ -224,7 +227,7 @@ fn min_idle(word: &[u8], error: &'static str) -> Result<u64, &'static str> {
     integer(word).map(|ms| u64::try_from(ms).unwrap_or(0)).map_err(|_| error)
 }
 
-pub(super) fn xclaim(call: &mut Call<'_>) -> Answer {
+pub(super) fn xclaim(call: &mut Call<'_>) -> CommandResult {
     let (args, key, now) = (call.args, call.key(), call.now);
     let name = args.get(1);
     if call.tables.stream(key)?.and_then(|stream| stream.group(name)).is_none() {
@@ -232,7 +235,7 @@ pub(super) fn xclaim(call: &mut Call<'_>) -> Answer {
     }
     checked_name(call, args.get(2))?;
     let min_idle = min_idle(args.get(3), "ERR Invalid min-idle-time argument for XCLAIM")?;
-    // What is no id is an option.
+    // The options start at the first argument that is not an ID.
     let ids: Vec<EntryId> = args.iter().skip(4).map_while(|id| parse_id(id, 0).ok()).collect();
     let mut options = ClaimOptions { min_idle, just_id: false, time: now, count: None };
     let (mut force, mut last) = (false, EntryId::MIN);
@@ -253,13 +256,13 @@ pub(super) fn xclaim(call: &mut Call<'_>) -> Answer {
             () if is(b"idle") && more => {
                 let ms =
                     integer(value).map_err(|_| "ERR Invalid IDLE option argument for XCLAIM")?;
-                options.time = moment((now.0 as i64).wrapping_sub(ms), now);
+                options.time = delivery_time((now.0 as i64).wrapping_sub(ms), now);
                 2
             }
             () if is(b"time") && more => {
                 let ms =
                     integer(value).map_err(|_| "ERR Invalid TIME option argument for XCLAIM")?;
-                options.time = moment(ms, now);
+                options.time = delivery_time(ms, now);
                 2
             }
             () if is(b"retrycount") && more => {
@@ -282,8 +285,8 @@ pub(super) fn xclaim(call: &mut Call<'_>) -> Answer {
     }
     let reply = &mut call.reply;
     call.tables.edit_stream(key, |stream| {
-        stream.change()?.edit_group(name, |group| {
-            let facts = *group.as_ref().facts();
+        stream.get_mut()?.edit_group(name, |group| {
+            let facts = *group.as_ref().state();
             if last > facts.last {
                 group.set_last(last, facts.read);
             }
@@ -305,17 +308,17 @@ pub(super) fn xclaim(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// The moment that a client gives; now, if it makes no sense.
-fn moment(ms: i64, now: Millis) -> Millis {
+/// Converts a client's delivery time in Unix milliseconds. A negative or future time becomes `now`.
+fn delivery_time(ms: i64, now: Millis) -> Millis {
     u64::try_from(ms).map_or(now, |ms| Millis(ms).min(now))
 }
 
-/// Pending entries that `XAUTOCLAIM` looks at for each that it may claim.
+/// The number of pending entries that `XAUTOCLAIM` examines for each entry that it may claim.
 const ATTEMPTS: usize = 10;
-/// What it may be asked to claim at most, as Redis has it.
+/// The `COUNT` values that `XAUTOCLAIM` accepts, as in Redis.
 const COUNTS: std::ops::RangeInclusive<usize> = 1..=i64::MAX as usize / 16;
 
-pub(super) fn xautoclaim(call: &mut Call<'_>) -> Answer {
+pub(super) fn xautoclaim(call: &mut Call<'_>) -> CommandResult {
     const COUNT: &str = "ERR COUNT must be > 0";
     let (args, key, now) = (call.args, call.key(), call.now);
     let name = args.get(1);
@@ -344,7 +347,7 @@ pub(super) fn xautoclaim(call: &mut Call<'_>) -> Answer {
     }
     let reply = &mut call.reply;
     call.tables.edit_stream(key, |stream| {
-        stream.change()?.edit_group(name, |group| {
+        stream.get_mut()?.edit_group(name, |group| {
             let mut pending = group.as_ref().pending(start);
             let is_due = |entry: &PendingEntry| {
                 idle(now, entry.delivery.time) >= min_idle || group.log.get(entry.id).is_none()
@@ -373,7 +376,7 @@ pub(super) fn xautoclaim(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-pub(super) fn xpending(call: &mut Call<'_>) -> Answer {
+pub(super) fn xpending(call: &mut Call<'_>) -> CommandResult {
     let (args, key, now) = (call.args, call.key(), call.now);
     let name = args.get(1);
     let missing = || unknown_key_or_group(key.name, name);
@@ -420,10 +423,11 @@ pub(super) fn xpending(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// How many entries of a group are pending, from which to which, and how many for each consumer.
+/// Writes the `XPENDING` summary: the number of pending entries, their first and last IDs, and the
+/// count per consumer.
 fn summarise(group: GroupRef<'_>, reply: &mut Reply<'_>) {
     reply.array(4);
-    reply.count(group.facts().pending);
+    reply.count(group.state().pending);
     let (first, last) = (group.pending(EntryId::MIN).next(), group.last_pending());
     let (Some(first), Some(last)) = (first, last) else {
         reply.nil();
@@ -443,7 +447,7 @@ fn summarise(group: GroupRef<'_>, reply: &mut Reply<'_>) {
     reply.array_before(begun, number);
 }
 
-/// Redis's own words: clients compare them.
+/// Redis's help text, verbatim because clients compare it.
 const HELP: [&str; 17] = [
     "XGROUP <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "CREATE <key> <groupname> <id|$> [option]",
@@ -464,8 +468,13 @@ const HELP: [&str; 17] = [
     "    Prints this help.",
 ];
 
-pub(super) fn help(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+pub(super) fn help(
+    _: &mut Client,
+    _: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     reply.array(HELP.len());
     HELP.iter().for_each(|line| reply.simple(line));
-    Then::Continue
+    SessionAction::Continue
 }

@@ -1,28 +1,30 @@
-//! `XINFO`: what there is to know of a stream, its groups and their consumers.
+//! `XINFO`: describes a stream, its consumer groups and their consumers.
 
-use super::groups::{key_of, unknown_group, wrong_words};
-use super::{Answer, Call, NO_SUCH_KEY, all_if_zero, integer, put_entries, put_entry, put_id};
+use super::groups::{key_of, unknown_group, wrong_arguments};
+use super::{
+    Call, CommandResult, NO_SUCH_KEY, all_if_zero, integer, put_entries, put_entry, put_id,
+};
 use crate::argv::Argv;
-use crate::client::{Client, Then};
-use crate::facts::Facts;
+use crate::client::{Client, SessionAction};
 use crate::reply::Reply;
+use crate::stats::NodeStats;
 use quorate_store::stream::{ConsumerRef, EntryId, EntryLog, GroupRef, PendingEntry, Stream, idle};
 
-/// Entries that `XINFO STREAM FULL` shows of everything, unless it is told how many.
-const SHOWN: usize = 10;
+/// The default `COUNT` of `XINFO STREAM FULL`, which limits each list of entries.
+const DEFAULT_COUNT: usize = 10;
 
-pub(super) fn stream(call: &mut Call<'_>) -> Answer {
+pub(super) fn stream(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let stream = call.tables.stream(key_of(call))?.ok_or(NO_SUCH_KEY)?;
     let is = |at: usize, name: &[u8]| args.get(at).eq_ignore_ascii_case(name);
     let full = match args.len() {
         2 => None,
-        3 if is(2, b"full") => Some(SHOWN),
+        3 if is(2, b"full") => Some(DEFAULT_COUNT),
         5 if is(2, b"full") && is(3, b"count") => match integer(args.get(4))? {
-            ..0 => Some(SHOWN),
+            ..0 => Some(DEFAULT_COUNT),
             count => Some(all_if_zero(count as usize)),
         },
-        _ => return Err(wrong_words("XINFO", args.get(0))),
+        _ => return Err(wrong_arguments("XINFO", args.get(0))),
     };
     let (reply, log) = (&mut call.reply, stream.log());
     reply.map(if full.is_some() { 9 } else { 10 });
@@ -31,7 +33,8 @@ pub(super) fn stream(call: &mut Call<'_>) -> Answer {
     let blocks = log.blocks();
     reply.bulk(b"radix-tree-keys");
     reply.count(blocks);
-    // The least number of nodes for so many keys, the root among them.
+    // There is no radix tree here. Report the minimum node count for this many keys, including the
+    // root.
     reply.bulk(b"radix-tree-nodes");
     reply.count(blocks + 1);
     reply.bulk(b"last-generated-id");
@@ -69,7 +72,7 @@ fn show_all(stream: &Stream, most: usize, reply: &mut Reply<'_>) {
     reply.bulk(b"groups");
     reply.array(stream.groups_len());
     for group in stream.groups() {
-        let facts = group.facts();
+        let facts = group.state();
         reply.map(7);
         reply.bulk(b"name");
         reply.bulk(group.name());
@@ -116,9 +119,9 @@ fn show_consumer(consumer: &ConsumerRef<'_>, most: usize, reply: &mut Reply<'_>)
     reply.array_before(begun, pending);
 }
 
-/// How many entries a group has read, and how many are left, as far as that can be told.
+/// Writes a group's `entries-read` and `lag` fields. Each is nil if it cannot be determined.
 fn put_progress(log: &EntryLog, group: &GroupRef<'_>, reply: &mut Reply<'_>) {
-    let facts = group.facts();
+    let facts = group.state();
     let mut put = |name: &[u8], number: Option<i64>| {
         reply.bulk(name);
         match number {
@@ -130,12 +133,12 @@ fn put_progress(log: &EntryLog, group: &GroupRef<'_>, reply: &mut Reply<'_>) {
     put(b"lag", log.lag(facts));
 }
 
-pub(super) fn groups(call: &mut Call<'_>) -> Answer {
+pub(super) fn groups(call: &mut Call<'_>) -> CommandResult {
     let stream = call.tables.stream(key_of(call))?.ok_or(NO_SUCH_KEY)?;
     let reply = &mut call.reply;
     reply.array(stream.groups_len());
     for group in stream.groups() {
-        let facts = group.facts();
+        let facts = group.state();
         reply.map(6);
         reply.bulk(b"name");
         reply.bulk(group.name());
@@ -150,12 +153,12 @@ pub(super) fn groups(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-pub(super) fn consumers(call: &mut Call<'_>) -> Answer {
+pub(super) fn consumers(call: &mut Call<'_>) -> CommandResult {
     let (key, name, now) = (key_of(call), call.args.get(2), call.now);
     let stream = call.tables.stream(key)?.ok_or(NO_SUCH_KEY)?;
     let group = stream.group(name).ok_or_else(|| unknown_group(key.name, name))?;
     let reply = &mut call.reply;
-    reply.array(group.facts().consumers);
+    reply.array(group.state().consumers);
     for consumer in group.consumers() {
         reply.map(3);
         reply.bulk(b"name");
@@ -168,7 +171,7 @@ pub(super) fn consumers(call: &mut Call<'_>) -> Answer {
     Ok(())
 }
 
-/// Redis's own words: clients compare them.
+/// Redis's help text, verbatim because clients compare it.
 const HELP: [&str; 9] = [
     "XINFO <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "CONSUMERS <key> <groupname>",
@@ -181,8 +184,13 @@ const HELP: [&str; 9] = [
     "    Prints this help.",
 ];
 
-pub(super) fn help(_: &mut Client, _: &Facts, _: Argv<'_>, reply: &mut Reply<'_>) -> Then {
+pub(super) fn help(
+    _: &mut Client,
+    _: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
     reply.array(HELP.len());
     HELP.iter().for_each(|line| reply.simple(line));
-    Then::Continue
+    SessionAction::Continue
 }

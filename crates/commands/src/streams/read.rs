@@ -1,15 +1,17 @@
-//! `XREAD` and `XREADGROUP`: commands on the streams that stand behind the word `STREAMS`.
+//! `XREAD` and `XREADGROUP`, which read the streams listed after the `STREAMS` keyword.
 //!
-//! Where these lie in several partitions, each partition reads its own ([`Split::Streams`]): the
-//! words before the keys go to all of them. A group's part that fails undoes the others, so that no
-//! entry is delivered that the client does not get.
+//! If the streams are in several partitions, each partition reads its own ([`Split::Streams`]) and
+//! receives the options that precede the keys. If one part of an `XREADGROUP` fails, the others are
+//! rolled back, so no entry is marked as delivered without reaching the client.
 //!
-//! Run where the streams lie these commands never wait: with `BLOCK` they answer as if the time had
-//! come. [`StreamsAsked`] tells those who wait for how long, and for what.
+//! These handlers never block. With `BLOCK`, they reply as if the timeout had expired. The code
+//! that blocks clients gets the timeout and the streams from [`XreadRequest`].
 //!
 //! [`Split::Streams`]: crate::spec::Split::Streams
 
-use super::{Answer, Call, CommandError, all_if_zero, checked_name, count, no_group, parse_id};
+use super::{
+    Call, CommandError, CommandResult, all_if_zero, checked_name, count, no_group, parse_id,
+};
 use super::{put_entries, put_entry, put_id};
 use crate::SYNTAX;
 use crate::argv::Argv;
@@ -19,70 +21,70 @@ use quorate_store::number::parse_int;
 use quorate_store::stream::{Delivery, EntryId, EntryLog, PendingEntry, Stream, increment};
 use quorate_store::tables::KeyRef;
 
-/// What `XREAD` and `XREADGROUP` ask for.
+/// The parsed arguments of `XREAD` or `XREADGROUP`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct StreamsAsked<'a> {
-    /// So many entries of each stream at most.
+pub(crate) struct XreadRequest<'a> {
+    /// The maximum number of entries per stream.
     pub count: usize,
-    /// For how many milliseconds the client waits if there are none, 0 for ever.
+    /// The `BLOCK` timeout in milliseconds, where 0 means forever.
     pub block: Option<u64>,
     /// The names of the group and of its consumer.
     pub group: Option<(&'a [u8], &'a [u8])>,
-    /// What is delivered does not become pending.
+    /// Whether delivered entries skip the pending list (`NOACK`).
     noack: bool,
-    /// Which word is the first key. As many ids follow behind the keys.
+    /// The argument index of the first key. The keys are followed by the same number of IDs.
     pub first: usize,
-    /// How many keys there are.
+    /// The number of keys.
     pub keys: usize,
 }
 
-/// The words of a command, without its name.
-pub(crate) trait CommandWords<'a>: Copy {
-    /// How many there are.
-    fn number(self) -> usize;
-    /// One of them.
-    fn word(self, at: usize) -> &'a [u8];
+/// Access to a command's arguments, excluding its name.
+pub(crate) trait CommandArgs<'a>: Copy {
+    /// Returns the number of arguments.
+    fn arg_count(self) -> usize;
+    /// Returns the argument at index `at`.
+    fn arg(self, at: usize) -> &'a [u8];
 }
 
-impl<'a> CommandWords<'a> for Args<'a> {
-    fn number(self) -> usize {
+impl<'a> CommandArgs<'a> for Args<'a> {
+    fn arg_count(self) -> usize {
         self.len()
     }
-    fn word(self, at: usize) -> &'a [u8] {
+    fn arg(self, at: usize) -> &'a [u8] {
         self.get(at)
     }
 }
 
-impl<'a> CommandWords<'a> for Argv<'a> {
-    fn number(self) -> usize {
+impl<'a> CommandArgs<'a> for Argv<'a> {
+    fn arg_count(self) -> usize {
         self.len() - 1
     }
-    fn word(self, at: usize) -> &'a [u8] {
+    fn arg(self, at: usize) -> &'a [u8] {
         self.get(at + 1)
     }
 }
 
-impl<'a> StreamsAsked<'a> {
-    /// Reads the words of a command; `XREADGROUP`'s if it is of a group.
+impl<'a> XreadRequest<'a> {
+    /// Parses the arguments of `XREAD`, or of `XREADGROUP` if `of_group` is set.
     ///
     /// # Errors
-    /// What is wrong with them.
-    pub(crate) fn read(words: impl CommandWords<'a>, of_group: bool) -> Result<Self, &'static str> {
+    /// Returns the error reply if the arguments are invalid.
+    pub(crate) fn read(words: impl CommandArgs<'a>, of_group: bool) -> Result<Self, &'static str> {
         Self::read_with(words, of_group, timeout)
     }
 
-    /// Whether the option `BLOCK` comes before any mistake.
-    pub(crate) fn has_block(words: impl CommandWords<'a>, of_group: bool) -> bool {
+    /// Returns whether a `BLOCK` option appears before any invalid argument.
+    pub(crate) fn has_block(words: impl CommandArgs<'a>, of_group: bool) -> bool {
         const FOUND: &str = "BLOCK";
         matches!(Self::read_with(words, of_group, |_| Err(FOUND)), Err(FOUND))
     }
 
     fn read_with(
-        words: impl CommandWords<'a>,
+        words: impl CommandArgs<'a>,
         of_group: bool,
         timeout: fn(&[u8]) -> Result<u64, &'static str>,
     ) -> Result<Self, &'static str> {
-        let mut asked = StreamsAsked {
+        let mut request = XreadRequest {
             count: usize::MAX,
             block: None,
             group: None,
@@ -91,20 +93,20 @@ impl<'a> StreamsAsked<'a> {
             keys: 0,
         };
         let mut at = 0;
-        while at < words.number() {
-            let is = |name: &[u8]| words.word(at).eq_ignore_ascii_case(name);
-            let left = words.number() - at - 1;
+        while at < words.arg_count() {
+            let is = |name: &[u8]| words.arg(at).eq_ignore_ascii_case(name);
+            let left = words.arg_count() - at - 1;
             at += match () {
                 () if is(b"block") && left >= 1 => {
-                    asked.block = Some(timeout(words.word(at + 1))?);
+                    request.block = Some(timeout(words.arg(at + 1))?);
                     2
                 }
                 () if is(b"count") && left >= 1 => {
-                    asked.count = all_if_zero(count(words.word(at + 1))?);
+                    request.count = all_if_zero(count(words.arg(at + 1))?);
                     2
                 }
                 () if is(b"streams") && left >= 1 => {
-                    (asked.first, asked.keys) = (at + 1, left / 2);
+                    (request.first, request.keys) = (at + 1, left / 2);
                     if !left.is_multiple_of(2) {
                         return Err(
                             "ERR Unbalanced XREAD list of streams: for each stream key an \
@@ -118,7 +120,7 @@ impl<'a> StreamsAsked<'a> {
                         return Err("ERR The GROUP option is only supported by XREADGROUP. You \
                                     called XREAD instead.");
                     }
-                    asked.group = Some((words.word(at + 1), words.word(at + 2)));
+                    request.group = Some((words.arg(at + 1), words.arg(at + 2)));
                     3
                 }
                 () if is(b"noack") => {
@@ -126,19 +128,19 @@ impl<'a> StreamsAsked<'a> {
                         return Err("ERR The NOACK option is only supported by XREADGROUP. You \
                                     called XREAD instead.");
                     }
-                    asked.noack = true;
+                    request.noack = true;
                     1
                 }
                 () => return Err(SYNTAX),
             };
         }
-        if asked.keys == 0 {
+        if request.keys == 0 {
             return Err(SYNTAX);
         }
-        if of_group && asked.group.is_none() {
+        if of_group && request.group.is_none() {
             return Err("ERR Missing GROUP option for XREADGROUP");
         }
-        Ok(asked)
+        Ok(request)
     }
 }
 
@@ -147,30 +149,35 @@ fn timeout(word: &[u8]) -> Result<u64, &'static str> {
     u64::try_from(ms).map_err(|_| "ERR timeout is negative")
 }
 
-/// Visits the keys of a command. What is wrong with its words, the command says itself.
-pub(super) fn reach(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {
-    let asked = StreamsAsked::read(args, true).or_else(|_| StreamsAsked::read(args, false));
-    if let Ok(asked) = asked {
-        (0..asked.keys).for_each(|at| visit(table, args.get(asked.first + at)));
+/// Visits the command's keys. Visits none if the arguments are invalid, and leaves the error to the
+/// handler.
+pub(super) fn visit_keys(
+    table: TableIndex,
+    args: Args<'_>,
+    visit: &mut dyn FnMut(TableIndex, &[u8]),
+) {
+    let request = XreadRequest::read(args, true).or_else(|_| XreadRequest::read(args, false));
+    if let Ok(request) = request {
+        (0..request.keys).for_each(|at| visit(table, args.get(request.first + at)));
     }
 }
 
-/// From where on a stream is read.
+/// The position from which `XREADGROUP` reads a stream.
 #[derive(Clone, Copy)]
 enum ReadFrom {
-    /// What the group was not delivered yet.
+    /// The entries that have not been delivered to the group (`>`).
     New,
-    /// Behind an id.
+    /// The consumer's pending entries after this ID.
     After(EntryId),
 }
 
-pub(super) fn xread(call: &mut Call<'_>) -> Answer {
-    let asked = StreamsAsked::read(call.args, false)?;
-    check_timeout(call.now, &asked)?;
-    call.limit_repeats(asked.first..asked.first + asked.keys)?;
-    let mut streams = Vec::with_capacity(asked.keys);
-    for key in keys(call, &asked) {
-        let word = call.args.get(asked.first + asked.keys + streams.len());
+pub(super) fn xread(call: &mut Call<'_>) -> CommandResult {
+    let request = XreadRequest::read(call.args, false)?;
+    check_timeout(call.now, &request)?;
+    call.limit_repeats(request.first..request.first + request.keys)?;
+    let mut streams = Vec::with_capacity(request.keys);
+    for key in keys(call, &request) {
+        let word = call.args.get(request.first + request.keys + streams.len());
         let stream = call.tables.stream(key)?;
         let after = match word {
             b"$" => stream.map_or(EntryId::MIN, |stream| stream.log().last_id()),
@@ -195,34 +202,35 @@ pub(super) fn xread(call: &mut Call<'_>) -> Answer {
         }
         call.reply.bulk(key.name);
         let from = after.next().unwrap_or(EntryId::MAX);
-        put_entries(&mut call.reply, log.range(from, EntryId::MAX).take(asked.count));
+        put_entries(&mut call.reply, log.range(from, EntryId::MAX).take(request.count));
     }
     end(call, begun, served);
     Ok(())
 }
 
-/// Whether there is an entry behind this id.
+/// Returns whether the stream has an entry after this ID.
 pub(crate) fn has_after(log: &EntryLog, id: EntryId) -> bool {
     id < log.last_id() && log.last().is_some_and(|last| last.id > id)
 }
 
-/// A moment past the end of time is refused, as Redis does.
-fn check_timeout(now: Millis, asked: &StreamsAsked<'_>) -> Result<(), &'static str> {
+/// Rejects a timeout whose deadline would overflow, as Redis does.
+fn check_timeout(now: Millis, request: &XreadRequest<'_>) -> Result<(), &'static str> {
     let late = |ms: u64| Millis::LATEST.0.saturating_sub(now.0) < ms;
-    if asked.block.is_some_and(late) { Err("ERR timeout is out of range") } else { Ok(()) }
+    if request.block.is_some_and(late) { Err("ERR timeout is out of range") } else { Ok(()) }
 }
 
-/// The keys of a command, with their hashes.
-fn keys<'a>(call: &Call<'a>, asked: &StreamsAsked<'a>) -> Vec<KeyRef<'a>> {
+/// Returns the command's keys, with their hashes.
+fn keys<'a>(call: &Call<'a>, request: &XreadRequest<'a>) -> Vec<KeyRef<'a>> {
     let hasher = call.tables.hasher();
     let key = |at| {
-        let name = call.args.get(asked.first + at);
+        let name = call.args.get(request.first + at);
         KeyRef { table: call.table, hash: hasher.hash(name), name }
     };
-    (0..asked.keys).map(key).collect()
+    (0..request.keys).map(key).collect()
 }
 
-/// Ends a reply with the entries of so many streams.
+/// Completes the reply: inserts the header for `served` streams at offset `begun`, or writes nil if
+/// there are none.
 fn end(call: &mut Call<'_>, begun: usize, served: usize) {
     match served {
         0 => call.reply.nil_array(),
@@ -231,15 +239,15 @@ fn end(call: &mut Call<'_>, begun: usize, served: usize) {
     }
 }
 
-pub(super) fn xreadgroup(call: &mut Call<'_>) -> Answer {
-    let asked = StreamsAsked::read(call.args, true)?;
-    check_timeout(call.now, &asked)?;
-    call.limit_repeats(asked.first..asked.first + asked.keys)?;
-    let Some((group, consumer)) = asked.group else { return Err(SYNTAX.into()) };
+pub(super) fn xreadgroup(call: &mut Call<'_>) -> CommandResult {
+    let request = XreadRequest::read(call.args, true)?;
+    check_timeout(call.now, &request)?;
+    call.limit_repeats(request.first..request.first + request.keys)?;
+    let Some((group, consumer)) = request.group else { return Err(SYNTAX.into()) };
     checked_name(call, consumer)?;
-    let mut streams = Vec::with_capacity(asked.keys);
-    for key in keys(call, &asked) {
-        let word = call.args.get(asked.first + asked.keys + streams.len());
+    let mut streams = Vec::with_capacity(request.keys);
+    for key in keys(call, &request) {
+        let word = call.args.get(request.first + request.keys + streams.len());
         if call.tables.stream(key)?.and_then(|stream| stream.group(group)).is_none() {
             return Err(no_group(
                 "NOGROUP No such key '",
@@ -259,7 +267,7 @@ pub(super) fn xreadgroup(call: &mut Call<'_>) -> Answer {
             }
             b">" => ReadFrom::New,
             word => match parse_id(word, 0)? {
-                // Redis notes the greatest id for a `>`.
+                // Redis represents `>` as the largest ID, so that ID has the same meaning.
                 EntryId::MAX => ReadFrom::New,
                 id => ReadFrom::After(id),
             },
@@ -268,23 +276,23 @@ pub(super) fn xreadgroup(call: &mut Call<'_>) -> Answer {
     }
     let (begun, mut served) = (call.reply.bytes(), 0);
     for (key, from) in streams {
-        served += usize::from(read_group(call, key, from, (group, consumer), &asked)?);
+        served += usize::from(read_group(call, key, from, (group, consumer), &request)?);
     }
     end(call, begun, served);
     Ok(())
 }
 
-/// Delivers entries of one stream. Returns whether there was something to answer.
+/// Delivers entries of one stream. Returns whether the stream was added to the reply.
 fn read_group(
     call: &mut Call<'_>,
     key: KeyRef<'_>,
     from: ReadFrom,
     (group, name): (&[u8], &[u8]),
-    asked: &StreamsAsked<'_>,
+    request: &XreadRequest<'_>,
 ) -> Result<bool, CommandError> {
     let (reply, now) = (&mut call.reply, call.now);
     let served = call.tables.edit_stream(key, |stream| {
-        let last = stream.get()?.group(group)?.facts().last;
+        let last = stream.get()?.group(group)?.state().last;
         if matches!(from, ReadFrom::New) && !has_after(stream.get()?.log(), last) {
             return None;
         }
@@ -292,18 +300,18 @@ fn read_group(
             reply.array(2);
         }
         reply.bulk(key.name);
-        stream.change()?.edit_group(group, |group| {
+        stream.get_mut()?.edit_group(group, |group| {
             let (consumer, _) = group.add_consumer(name, now);
-            group.see(consumer, now);
+            group.touch_consumer(consumer, now);
             let begun = reply.bytes();
             let mut number = 0;
             match from {
                 ReadFrom::New => {
                     let first = last.next().unwrap_or(EntryId::MAX);
                     let log = group.log;
-                    for entry in log.range(first, EntryId::MAX).take(asked.count) {
+                    for entry in log.range(first, EntryId::MAX).take(request.count) {
                         group.advance(entry.id);
-                        if !asked.noack {
+                        if !request.noack {
                             group.deliver(entry.id, Delivery { consumer, time: now, count: 1 });
                         }
                         put_entry(reply, entry);
@@ -314,11 +322,11 @@ fn read_group(
                     let first = id.next().unwrap_or(EntryId::MAX);
                     let pending = group.as_ref().consumer(name).map(|own| own.pending(first));
                     let pending: Vec<PendingEntry> =
-                        pending.into_iter().flatten().take(asked.count).collect();
+                        pending.into_iter().flatten().take(request.count).collect();
                     number = pending.len();
                     for PendingEntry { id, delivery } in pending {
                         let Some(entry) = group.log.get(id) else {
-                            // It was removed, and is pending all the same.
+                            // The entry was deleted but is still pending.
                             reply.array(2);
                             put_id(reply, id);
                             reply.nil_array();

@@ -110,7 +110,8 @@ fn expand(template: &str, picks: &[usize]) -> Vec<String> {
     words.collect()
 }
 
-/// Returns a replica whose collections are small up to `entries` elements of `value` bytes.
+/// Returns a replica that uses compact encodings for up to `entries` elements of up to `value`
+/// bytes.
 fn replica(entries: usize, value: usize) -> Cluster {
     let mut cluster = Cluster::new(1);
     cluster.partitions[0].set_thresholds(Thresholds {
@@ -128,7 +129,7 @@ fn replica(entries: usize, value: usize) -> Cluster {
 /// Runs a command and returns the lines of its reply that all replicas must agree on.
 fn reply(cluster: &mut Cluster, template: &str, words: &[String]) -> Vec<String> {
     cluster.now.0 += 1;
-    let reply = String::from_utf8(cluster.ask(words).0).unwrap();
+    let reply = String::from_utf8(cluster.execute(words).0).unwrap();
     let mut lines: Vec<String> = reply.lines().map(str::to_owned).collect();
     if UNORDERED.contains(&template) {
         lines.sort();
@@ -151,7 +152,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn replicas_agree_whatever_their_thresholds(
+    fn replicas_with_different_thresholds_agree(
         commands in prop::collection::vec(
             (
                 prop::sample::select([ORDERED, UNORDERED, RANDOM].concat()),

@@ -1,23 +1,25 @@
-//! Effects that are dear to apply. Every replica runs them again, in one turn of an arbiter. Where that would
-//! take long, the states in which they leave their keys are logged in their place.
+//! Limits the time needed to replay a script's effects.
+//!
+//! Every replica replays the effects without yielding its worker thread. If that would take too
+//! long, the final states of the written keys are logged instead.
 
 use super::Workspace;
 use crate::effects::{self, EFFECT};
-use crate::plan::Placing;
+use crate::plan::RoutingContext;
 use quorate_batch::OpHead;
 use quorate_store::tables::{Access, KeyRef};
 use std::time::Duration;
 
-/// Effects that take no longer are logged as they are.
+/// The replay time up to which effects are always logged unchanged.
 pub const REPLAY_SHORT: Duration = Duration::from_millis(250);
 
-/// Effects that take longer are not committed.
+/// The maximum replay time. Slower effects are not committed.
 pub const REPLAY_MAX: Duration = Duration::from_secs(3);
 
-/// About what a byte of a state costs to be written down, logged and installed.
+/// The approximate cost of encoding, logging and installing one byte of key state, in nanoseconds.
 const STATE_NANOS_PER_BYTE: u128 = 20;
 
-/// How long commands have taken on the copies.
+/// The time that write commands took on the copies, which estimates their replay time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReplayTime {
     total: Duration,
@@ -25,37 +27,39 @@ pub struct ReplayTime {
 }
 
 impl ReplayTime {
-    /// Adds that of other commands.
+    /// Adds the time of other commands.
     pub fn join(&mut self, other: ReplayTime) {
         self.total += other.total;
         self.longest = self.longest.max(other.longest);
     }
 
-    /// Whether it is a good part of a turn.
+    /// Returns whether the total is at least 1 ms, long enough to delay other work on the thread.
     pub fn is_noticeable(self) -> bool {
         self.total >= Duration::from_millis(1)
     }
 
-    /// Without the longest command: a client could have asked for that one by itself.
-    pub fn beside_longest(self) -> Duration {
+    /// Returns the total without the slowest command, which a client could also have sent outside a
+    /// script.
+    pub fn excluding_longest(self) -> Duration {
         self.total - self.longest
     }
 }
 
 impl Workspace {
-    /// A command that writes has taken so long.
-    pub fn note_time(&mut self, took: Duration) {
+    /// Records the duration of a write command.
+    pub fn record_time(&mut self, took: Duration) {
         self.replay.join(ReplayTime { total: took, longest: took });
     }
 
-    /// How long the effects take.
+    /// Returns the estimated replay time of the effects.
     pub fn replay(&self) -> ReplayTime {
         self.replay
     }
 
-    /// Replaces the effects by states where those are cheaper. False if neither can be committed.
-    pub fn condense(&mut self, place: &Placing<'_>) -> bool {
-        let took = self.replay.beside_longest();
+    /// Replaces slow effects with the final states of the written keys, if that is cheaper. Returns
+    /// false if neither form can be committed.
+    pub fn condense(&mut self, place: &RoutingContext<'_>) -> bool {
+        let took = self.replay.excluding_longest();
         if took <= REPLAY_SHORT {
             return true;
         }
@@ -64,8 +68,8 @@ impl Workspace {
             key.name.len() + self.scratch.value_bytes(key.table, key.hash, key.name)
         };
         let bytes: usize = written().map(|copy| size(copy.key(&self.names))).sum();
-        let is_dearer = bytes as u128 * STATE_NANOS_PER_BYTE > took.as_nanos();
-        if is_dearer || bytes > self.bytes_max / 2 || self.emptied.contains(&true) {
+        let states_cost_more = bytes as u128 * STATE_NANOS_PER_BYTE > took.as_nanos();
+        if states_cost_more || bytes > self.bytes_max / 2 || self.emptied.contains(&true) {
             return took <= REPLAY_MAX;
         }
         self.replaced = std::mem::take(&mut self.effects);
@@ -73,11 +77,11 @@ impl Workspace {
         for copy in written() {
             let (KeyRef { table, hash, name }, kind) =
                 (copy.key(&self.names), self.kind.unwrap_or(EFFECT));
-            let partition = place.atlas.partition_of_key(table, name);
+            let partition = place.slot_map.partition_of_key(table, name);
             let head = OpHead { table, hash, ..OpHead::without_keys(kind, partition) };
-            self.scratch.begin(copy.stamp, Access::Read);
-            let state = self.scratch.image(table, name);
-            effects::push_state(&mut self.effects, kind, (head, copy.stamp), &state);
+            self.scratch.begin(copy.timestamp, Access::Read);
+            let state = self.scratch.key_state(table, name);
+            effects::push_state(&mut self.effects, kind, (head, copy.timestamp), &state);
         }
         self.replay = ReplayTime::default();
         true

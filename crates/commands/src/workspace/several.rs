@@ -1,52 +1,55 @@
-//! A script's commands on several keys. Each effect has to make sense in one partition and at one stamp.
+//! Runs a script's multi-key commands.
 //!
-//! | the keys | the effects |
+//! Each effect must be replayable in one partition at one timestamp, so the recorded effects depend
+//! on the command and its keys:
+//!
+//! | Case | Recorded effects |
 //! | --- | --- |
-//! | of one partition, at one stamp | the command |
-//! | each by itself (`DEL`, `MSET`) | the command, key by key |
-//! | an element moves (`LMOVE`) | the steps of its row: a pop here, a push there |
-//! | anything else (`RENAME`, `SUNIONSTORE`) | the new states of the keys that it has changed |
+//! | All keys share a partition and a timestamp | The command itself |
+//! | The keys are independent (`DEL`, `MSET`) | One command per key |
+//! | An element moves (`LMOVE`) | The command's follow-up operations: a pop and a push |
+//! | Anything else (`RENAME`, `SUNIONSTORE`) | The new states of the changed keys |
 
-use super::{Obstacle, Workspace};
+use super::{AbortReason, Workspace};
 use crate::Redis;
 use crate::effects::{self, EFFECT};
-use crate::plan::Placing;
+use crate::plan::RoutingContext;
 use crate::spec::{self, Data, Spec, Split};
 use quorate_base::ids::{Millis, TableIndex};
-use quorate_batch::machine::{Answered, Machine};
+use quorate_batch::machine::{Answered, StateMachine};
 use quorate_batch::source::KeySource;
 use quorate_batch::{Batch, Op, OpHead, Replies};
 use quorate_store::key_state::KeyState;
 use quorate_store::tables::Access;
 use std::collections::BTreeMap;
 
-/// The keys of a command, each with its stamp.
-type KeyStamps = BTreeMap<(TableIndex, Vec<u8>), Millis>;
+/// The keys of a command, each with its timestamp.
+type TimestampsByKey = BTreeMap<(TableIndex, Vec<u8>), Millis>;
 
 impl Workspace {
     pub(super) fn execute_several(
         &mut self,
         spec: &Spec,
         op: &Op<'_>,
-        place: &Placing<'_>,
+        place: &RoutingContext<'_>,
         source: &mut dyn KeySource,
         reply: &mut Vec<u8>,
-    ) -> Result<(), Obstacle> {
+    ) -> Result<(), AbortReason> {
         let Some(data) = spec.data() else { return Ok(()) };
-        let (mut named, mut keys) = (Vec::new(), KeyStamps::new());
+        let (mut named, mut keys) = (Vec::new(), TimestampsByKey::new());
         Redis::keys(op, &mut |table, key| named.push((table, key.to_vec())));
         self.copy_all(named, spec.access(), place, source, &mut keys)?;
-        if Redis::roams(op) {
-            self.copy_unnamed(spec, op, place, source, &mut keys)?;
+        if Redis::has_dynamic_keys(op) {
+            self.copy_dynamic_keys(spec, op, place, source, &mut keys)?;
         }
         let latest = keys.values().copied().max().unwrap_or_default();
         let are_together = keys.iter().all(|((table, key), stamp)| {
-            *stamp == latest && place.atlas.partition_of_key(*table, key) == op.head.partition
+            *stamp == latest && place.slot_map.partition_of_key(*table, key) == op.head.partition
         });
-        let room = source.room();
-        if spec.access() == Access::Read || are_together && !Redis::roams(op) {
+        let room = source.memory_budget();
+        if spec.access() == Access::Read || are_together && !Redis::has_dynamic_keys(op) {
             if self.run_across(spec, op, &keys, room, reply)? && !keys.is_empty() {
-                self.note(op, latest)?;
+                self.record_effect(op, latest)?;
             }
         } else if let Split::PerKey(_) = data.split {
             self.run_across(spec, op, &keys, room, reply)?;
@@ -59,49 +62,50 @@ impl Workspace {
                     args.iter().take(spec.keys.step as usize),
                 );
                 let stamp = keys.get(&(place.table, args.get(0).to_vec()));
-                self.note(&piece.op(0), stamp.copied().unwrap_or(latest))?;
+                self.record_effect(&piece.op(0), stamp.copied().unwrap_or(latest))?;
             }
         } else if !self.execute_in_steps(&data, op, place, source, reply)? {
-            self.scratch.hear(true);
+            self.scratch.record_events(true);
             let ran = self.run_across(spec, op, &keys, room, reply);
-            let events = self.scratch.take_told();
+            let events = self.scratch.take_changed_keys();
             ran?;
-            self.note_states(op.head, events, &keys, place)?;
+            self.record_states(op.head, events, &keys, place)?;
         }
         let made = self.scratch.bytes().saturating_sub(self.copied_bytes);
-        if made > self.bytes_max { Err(Obstacle::TooMuch) } else { Ok(()) }
+        if made > self.bytes_max { Err(AbortReason::LimitExceeded) } else { Ok(()) }
     }
 
     fn copy_all(
         &mut self,
         names: impl IntoIterator<Item = (TableIndex, Vec<u8>)>,
         access: Access,
-        place: &Placing<'_>,
+        place: &RoutingContext<'_>,
         source: &mut dyn KeySource,
-        keys: &mut KeyStamps,
-    ) -> Result<(), Obstacle> {
+        keys: &mut TimestampsByKey,
+    ) -> Result<(), AbortReason> {
         for (table, name) in names {
-            let partition = place.atlas.partition_of_key(table, &name);
+            let partition = place.slot_map.partition_of_key(table, &name);
             let stamp = self.copy(partition, self.scratch.key(table, &name), access, source)?;
             keys.insert((table, name), stamp);
         }
         Ok(())
     }
 
-    /// Copies the keys that the patterns of a `SORT` name. It is tried out until it looks for no other ones.
-    fn copy_unnamed(
+    /// Copies the keys that the patterns of a `SORT` refer to. Repeats a dry run of the command
+    /// until it looks up no new keys.
+    fn copy_dynamic_keys(
         &mut self,
         spec: &Spec,
         op: &Op<'_>,
-        place: &Placing<'_>,
+        place: &RoutingContext<'_>,
         source: &mut dyn KeySource,
-        keys: &mut KeyStamps,
-    ) -> Result<(), Obstacle> {
+        keys: &mut TimestampsByKey,
+    ) -> Result<(), AbortReason> {
         loop {
             let mut trial = Workspace::new(place.hasher, self.bytes_max);
             for ((table, key), stamp) in &*keys {
                 self.scratch.begin(*stamp, Access::Read);
-                trial.scratch.install(self.scratch.image(*table, key));
+                trial.scratch.install(self.scratch.key_state(*table, key));
             }
             trial.scratch.take_missed();
             trial.run_across(spec, op, keys, usize::MAX, &mut Vec::new())?;
@@ -114,15 +118,16 @@ impl Workspace {
         }
     }
 
-    /// Runs an operation at the latest stamp of its keys. Each keeps the time that it has left to live.
+    /// Runs an operation at the latest timestamp among its keys. Expiries are shifted so that each
+    /// key keeps its remaining TTL.
     fn run_across(
         &mut self,
         spec: &Spec,
         op: &Op<'_>,
-        keys: &KeyStamps,
+        keys: &TimestampsByKey,
         room: usize,
         reply: &mut Vec<u8>,
-    ) -> Result<bool, Obstacle> {
+    ) -> Result<bool, AbortReason> {
         let latest = keys.values().copied().max().unwrap_or_default();
         let behind = || keys.iter().filter(|(_, stamp)| **stamp != latest);
         behind().for_each(|((table, key), own)| self.scratch.rebase(*table, key, *own, latest));
@@ -131,26 +136,27 @@ impl Workspace {
         ran
     }
 
-    /// Asks each key something, and has each do its part. False if the command has no such steps.
+    /// Runs the two-step form of a command: the queries, then the follow-up operations. Returns
+    /// false if the command has no such form for these arguments.
     fn execute_in_steps(
         &mut self,
         data: &Data,
         op: &Op<'_>,
-        place: &Placing<'_>,
+        place: &RoutingContext<'_>,
         source: &mut dyn KeySource,
         reply: &mut Vec<u8>,
-    ) -> Result<bool, Obstacle> {
+    ) -> Result<bool, AbortReason> {
         let Some(steps) = data.steps else { return Ok(false) };
-        let (mut questions, mut follows) = (Batch::new(), Batch::new());
-        (steps.ask)(op.args, &mut |key, code, args| {
-            questions.push(OpHead { code, ..place.head(data, key) }, args.iter().copied());
+        let (mut queries, mut follows) = (Batch::new(), Batch::new());
+        (steps.query)(op.args, &mut |key, code, args| {
+            queries.push(OpHead { code, ..place.head(data, key) }, args.iter().copied());
         });
-        if questions.is_empty() {
+        if queries.is_empty() {
             return Ok(false);
         }
-        let told = self.execute_each(&questions, source)?;
-        let answer = |at| Answered { op: questions.op(at), reply: told.get(at) };
-        let answers: Vec<Answered<'_>> = (0..told.len()).map(answer).collect();
+        let results = self.execute_each(&queries, source)?;
+        let answer = |at| Answered { op: queries.op(at), reply: results.get(at) };
+        let answers: Vec<Answered<'_>> = (0..results.len()).map(answer).collect();
         Redis::conclude(op, &answers, reply, &mut |head, args| {
             follows.push(head, args.iter().copied());
         });
@@ -161,7 +167,7 @@ impl Workspace {
         &mut self,
         ops: &Batch,
         source: &mut dyn KeySource,
-    ) -> Result<Replies, Obstacle> {
+    ) -> Result<Replies, AbortReason> {
         let mut replies = Replies::default();
         for op in ops.iter() {
             if let Some((spec, _)) = spec::by_code(op.head.code) {
@@ -172,24 +178,25 @@ impl Workspace {
         Ok(replies)
     }
 
-    /// Notes the states of the keys that a command has changed, with their events.
-    fn note_states(
+    /// Records the states of the keys that a command has changed as effects, with their keyspace
+    /// events.
+    fn record_states(
         &mut self,
         head: OpHead,
         changed: BTreeMap<(TableIndex, Vec<u8>), Vec<u8>>,
-        keys: &KeyStamps,
-        place: &Placing<'_>,
-    ) -> Result<(), Obstacle> {
+        keys: &TimestampsByKey,
+        place: &RoutingContext<'_>,
+    ) -> Result<(), AbortReason> {
         for (named, events) in changed {
             let (Some(&stamp), (table, key)) = (keys.get(&named), &named) else { continue };
             let (table, hash) = (*table, place.hasher.hash(key));
             let bytes = self.scratch.value_bytes(table, hash, key);
-            if self.effects.written_bytes() + bytes > self.bytes_max {
-                return Err(Obstacle::TooMuch);
+            if self.effects.encoded_len() + bytes > self.bytes_max {
+                return Err(AbortReason::LimitExceeded);
             }
             self.scratch.begin(stamp, Access::Read);
-            let state = KeyState { events, ..self.scratch.image(table, key) };
-            let partition = place.atlas.partition_of_key(table, key);
+            let state = KeyState { events, ..self.scratch.key_state(table, key) };
+            let partition = place.slot_map.partition_of_key(table, key);
             let at = (OpHead { partition, table, hash, ..head }, stamp);
             effects::push_state(&mut self.effects, self.kind.unwrap_or(EFFECT), at, &state);
         }

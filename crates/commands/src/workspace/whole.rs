@@ -1,17 +1,19 @@
-//! A script's commands on whole tables. All partitions of the table are locked for them.
+//! Runs a script's whole-table commands, such as `DBSIZE`, `KEYS` and `FLUSHDB`. These lock all
+//! partitions of the table.
 //!
-//! The partitions answer as of before the script. Their answers are corrected by what it has changed since.
+//! The partitions reply with their state from before the script. This module corrects those replies
+//! for the script's uncommitted changes.
 
-use super::{Obstacle, Workspace};
+use super::{AbortReason, Workspace};
 use crate::argv::{Argv, ArgvBuf};
-use crate::plan::{DAMAGED, Placing, integer};
+use crate::plan::{MALFORMED_REPLY, RoutingContext, integer};
 use crate::reply::Reply;
-use crate::scan::{self, Walk, bulk, page};
+use crate::scan::{self, ClusterScan, bulk, page};
 use crate::server::flushes;
 use crate::spec::Spec;
 use crate::{Redis, SYNTAX};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
-use quorate_batch::machine::Machine;
+use quorate_batch::machine::StateMachine;
 use quorate_batch::source::{KeyChange, KeySource, TableChanges};
 use quorate_batch::{Batch, OpCode, OpHead};
 use quorate_cluster::slots::Partitions;
@@ -20,7 +22,8 @@ use quorate_store::number::parse_int;
 use quorate_store::tables::Access;
 use quorate_store::value::ValueType;
 
-/// Each page of a `SCAN` costs a round to its partition and another run, so pages are no shorter than this.
+/// The minimum `COUNT` of a `SCAN` in a script. Each page costs a round trip to its partition and a
+/// rerun of the script.
 const SCAN_COUNT_MIN: i64 = 1_000;
 
 impl Workspace {
@@ -28,10 +31,10 @@ impl Workspace {
         &mut self,
         spec: &Spec,
         argv: Argv<'_>,
-        place: &Placing<'_>,
+        place: &RoutingContext<'_>,
         source: &mut dyn KeySource,
         out: &mut Vec<u8>,
-    ) -> Result<(), Obstacle> {
+    ) -> Result<(), AbortReason> {
         let Some(code) = spec.data().map(|data| data.code) else { return Ok(()) };
         let (mut reply, all) = (Reply::new(out, place.resp3), place.partitions().iter());
         match spec.name {
@@ -41,38 +44,40 @@ impl Workspace {
                 reply.ok();
             }
             "dbsize" => {
-                let told = glance(all, code, &[], place, source)?;
+                let replies = read_partitions(all, code, &[], place, source)?;
                 let TableChanges { is_emptied, keys } = self.changes(place.table, source);
-                let counted: i64 = told.iter().filter_map(|count| integer(count)).sum();
+                let counted: i64 = replies.iter().filter_map(|count| integer(count)).sum();
                 let were = keys.values().filter(|key| key.was_there).count() as i64;
                 let are = keys.values().filter(|key| key.holds.is_some()).count() as i64;
                 reply.int(are + if is_emptied { 0 } else { counted - were });
             }
             "keys" => {
-                let told = glance(all, code, &[argv.get(1)], place, source)?;
-                if let Some(error) = told.iter().find(|told| Redis::has_failed(told)) {
+                let replies = read_partitions(all, code, &[argv.get(1)], place, source)?;
+                if let Some(error) = replies.iter().find(|replies| Redis::has_failed(replies)) {
                     reply.raw(error);
                     return Ok(());
                 }
                 let changes = self.changes(place.table, source);
                 let wanted = |key: &[u8], _| glob::matches(argv.get(1), key, false);
-                let found = told.iter().flat_map(|told| names(told));
+                let found = replies.iter().flat_map(|replies| names(replies));
                 list(&corrected(found, &changes, true, wanted), &mut reply);
             }
             "randomkey" => {
-                self.dice = place.hasher.hash(&self.dice.to_le_bytes());
-                let dice = self.dice.cast_signed().to_string();
+                self.rng_state = place.hasher.hash(&self.rng_state.to_le_bytes());
+                let random = self.rng_state.cast_signed().to_string();
                 let changes = self.changes(place.table, source);
-                let pick = |told: Vec<Vec<u8>>| {
-                    let found = told.iter().flat_map(|told| names(told));
+                let pick = |replies: Vec<Vec<u8>>| {
+                    let found = replies.iter().flat_map(|replies| names(replies));
                     let found = corrected(found, &changes, true, |_, _| true);
-                    Some(found[(self.dice as usize).checked_rem(found.len())?].to_vec())
+                    Some(found[(self.rng_state as usize).checked_rem(found.len())?].to_vec())
                 };
-                let mut picked = pick(glance(all, code, &[dice.as_bytes()], place, source)?);
+                let mut picked =
+                    pick(read_partitions(all, code, &[random.as_bytes()], place, source)?);
                 if picked.is_none() && !changes.is_emptied {
-                    // The script has deleted all that were picked.
+                    // The script has deleted every sampled key, so choose from the full key list.
                     let all = place.partitions().iter();
-                    picked = pick(glance(all, OpCode(scan::KEYS), &[b"*"], place, source)?);
+                    picked =
+                        pick(read_partitions(all, OpCode(scan::KEYS), &[b"*"], place, source)?);
                 }
                 reply.bulk_or_nil(picked.as_deref());
             }
@@ -86,14 +91,14 @@ impl Workspace {
         &mut self,
         code: OpCode,
         is_of_all: bool,
-        place: &Placing<'_>,
+        place: &RoutingContext<'_>,
         source: &mut dyn KeySource,
-    ) -> Result<(), Obstacle> {
-        let partitions = if is_of_all { place.atlas.all() } else { place.partitions() };
+    ) -> Result<(), AbortReason> {
+        let partitions = if is_of_all { place.slot_map.all() } else { place.partitions() };
         for (partition, stamp) in partitions.iter().zip(open(partitions, source)?) {
             let mut flush = Batch::new();
             flush.push(OpHead { table: place.table, ..OpHead::without_keys(code, partition) }, []);
-            self.note(&flush.op(0), stamp)?;
+            self.record_effect(&flush.op(0), stamp)?;
             self.scratch.begin(stamp, Access::Write);
         }
         for table in TableIndex::all().filter(|table| is_of_all || *table == place.table) {
@@ -107,10 +112,10 @@ impl Workspace {
         &mut self,
         code: OpCode,
         argv: Argv<'_>,
-        place: &Placing<'_>,
+        place: &RoutingContext<'_>,
         source: &mut dyn KeySource,
         reply: &mut Reply<'_>,
-    ) -> Result<(), Obstacle> {
+    ) -> Result<(), AbortReason> {
         let option = |name: &[u8]| {
             let mut options = (2..argv.len()).step_by(2);
             options.rfind(|at| argv.get(*at).eq_ignore_ascii_case(name)).map(|at| argv.get(at + 1))
@@ -123,17 +128,17 @@ impl Workspace {
             words.push(count.as_bytes());
         }
         open(place.partitions(), source)?;
-        let (mut walk, mut step) = (Walk::new(code, words.argv(), place), Batch::new());
+        let (mut walk, mut step) = (ClusterScan::new(code, words.argv(), place), Batch::new());
         while walk.step(&mut step).is_some() {
-            walk.take(source.glance(&step.op(0)).ok_or(Obstacle::Lacks)?);
+            walk.on_reply(source.read_table(&step.op(0)).ok_or(AbortReason::MissingKey)?);
             step.clear();
         }
-        let mut told = Vec::new();
-        walk.finish(&mut Reply::new(&mut told, false));
-        let Some((cursor, found)) = page(&told) else {
-            match Redis::has_failed(&told) {
-                true => reply.raw(&told),
-                false => reply.error(DAMAGED),
+        let mut replies = Vec::new();
+        walk.finish(&mut Reply::new(&mut replies, false));
+        let Some((cursor, found)) = page(&replies) else {
+            match Redis::has_failed(&replies) {
+                true => reply.raw(&replies),
+                false => reply.error(MALFORMED_REPLY),
             }
             return Ok(());
         };
@@ -145,12 +150,12 @@ impl Workspace {
         let changes = self.changes(place.table, source);
         reply.array(2);
         reply.bulk(cursor);
-        // The keys that the script has made come with the last page.
+        // Keys created by the script are returned with the last page.
         list(&corrected(names(found), &changes, cursor == b"0", wanted), reply);
         Ok(())
     }
 
-    /// How a table differs by now from what its partitions hold.
+    /// Returns the transaction's uncommitted changes to a table.
     fn changes(&mut self, table: TableIndex, source: &dyn KeySource) -> TableChanges {
         let mut changes = source.changes(table);
         if self.emptied[table.index()] {
@@ -158,7 +163,7 @@ impl Workspace {
         }
         for copy in self.copies.iter().filter(|copy| copy.table == table) {
             let name = copy.key(&self.names).name;
-            self.scratch.begin(copy.stamp, Access::Read);
+            self.scratch.begin(copy.timestamp, Access::Read);
             let item = self.scratch.peek(table, copy.hash, name);
             let holds = item.map(|item| item.encoding().value_type());
             let unknown = KeyChange { was_there: false, holds };
@@ -168,31 +173,32 @@ impl Workspace {
     }
 }
 
-/// The stamps of partitions. The source hears of all that it lacks, not only of the first.
-fn open(partitions: Partitions, source: &mut dyn KeySource) -> Result<Vec<Millis>, Obstacle> {
+/// Opens whole partitions and returns their timestamps. Tries every partition before failing, so
+/// that the source learns of all missing ones in one run.
+fn open(partitions: Partitions, source: &mut dyn KeySource) -> Result<Vec<Millis>, AbortReason> {
     let stamps: Vec<Option<Millis>> = partitions.iter().map(|id| source.open_whole(id)).collect();
-    stamps.into_iter().collect::<Option<_>>().ok_or(Obstacle::Lacks)
+    stamps.into_iter().collect::<Option<_>>().ok_or(AbortReason::MissingKey)
 }
 
-/// What these partitions reply to an operation.
-fn glance(
+/// Returns each partition's reply to a whole-table read.
+fn read_partitions(
     partitions: impl Iterator<Item = PartitionId>,
     code: OpCode,
     args: &[&[u8]],
-    place: &Placing<'_>,
+    place: &RoutingContext<'_>,
     source: &mut dyn KeySource,
-) -> Result<Vec<Vec<u8>>, Obstacle> {
+) -> Result<Vec<Vec<u8>>, AbortReason> {
     open(place.partitions(), source)?;
     let mut ops = Batch::new();
     for partition in partitions {
         let head = OpHead { table: place.table, ..OpHead::without_keys(code, partition) };
         ops.push(head, args.iter().copied());
     }
-    let told: Vec<_> = ops.iter().map(|op| source.glance(&op).map(<[u8]>::to_vec)).collect();
-    told.into_iter().collect::<Option<_>>().ok_or(Obstacle::Lacks)
+    let replies: Vec<_> = ops.iter().map(|op| source.read_table(&op).map(<[u8]>::to_vec)).collect();
+    replies.into_iter().collect::<Option<_>>().ok_or(AbortReason::MissingKey)
 }
 
-/// The strings of a reply: those of an array, or some that stand end to end.
+/// Iterates over the bulk strings of an encoded array, or of a sequence without an array header.
 fn names(mut reply: &[u8]) -> impl Iterator<Item = &[u8]> {
     if reply.starts_with(b"*") {
         reply = memchr::memchr(b'\n', reply).map_or(&[], |end| &reply[end + 1..]);
@@ -204,7 +210,8 @@ fn names(mut reply: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The keys that partitions have `found`, without those that are gone, and `with_new` ones if asked.
+/// Applies uncommitted changes to the keys that the partitions `found`. Drops the keys that are
+/// deleted or no longer `wanted`, and adds newly created ones if `with_new` is set.
 fn corrected<'a>(
     found: impl Iterator<Item = &'a [u8]>,
     changes: &'a TableChanges,

@@ -40,7 +40,7 @@ fn tables_of_one_class_share_partitions() {
 }
 
 #[test]
-fn the_first_class_is_that_of_table_0_and_one_without_tables_is_none() {
+fn table_0_has_the_first_class_and_unused_classes_are_omitted() {
     let listed: String = (0..16)
         .map(|index| match index {
             0 => "  - { index: 0, durability: interval }\n".to_owned(),
@@ -53,7 +53,7 @@ fn the_first_class_is_that_of_table_0_and_one_without_tables_is_none() {
 }
 
 #[test]
-fn runs_of_partitions_have_one_leader_and_the_next_nodes_follow() {
+fn consecutive_partitions_share_a_leader_and_followers() {
     let config = cluster(3, 12, "");
     let leaders: Vec<NodeId> = (0..12).map(|id| config.leader_of(PartitionId(id))).collect();
     assert_eq!(ids(&leaders), [10, 10, 10, 10, 20, 20, 20, 20, 30, 30, 30, 30]);
@@ -67,10 +67,10 @@ fn runs_of_partitions_have_one_leader_and_the_next_nodes_follow() {
     assert_eq!(ids(&many.replicas_of(PartitionId(11))), [50, 10, 20]);
 }
 
-/// The keys that the banner and every newcomer begin with: slots 15495, 3300, 7365 and 11298 of
-/// 16384, a quarter of them apart.
+/// The keys in the startup banner, which new users try first, should spread over all nodes. Their
+/// slots (15495, 3300, 7365 and 11298 of 16384) are about a quarter of the range apart.
 #[test]
-fn the_first_letters_lie_on_all_nodes() {
+fn single_letter_keys_spread_over_all_nodes() {
     let config = cluster(3, 12, "");
     let leaders: BTreeSet<NodeId> = [15495u32, 3300, 7365, 11298]
         .into_iter()
@@ -111,10 +111,10 @@ fn replicas_are_distinct_and_leaders_are_spread() {
     }
 }
 
-/// Each copy of an eventual table has partitions of its own, spread over all nodes, and clients ask for them
-/// by one number for all.
+/// Each replica of an eventual table has its own partitions, spread over all nodes. Clients address
+/// all replicas through one virtual partition ID.
 #[test]
-fn copies_lie_on_nodes_of_their_own() {
+fn eventual_replicas_are_on_distinct_nodes() {
     let eventual = "tables:
   - { index: 2, mode: eventual, replicas: 3, durability: interval }
   - { index: 3, mode: eventual, replicas: 2, durability: none }
@@ -122,15 +122,18 @@ fn copies_lie_on_nodes_of_their_own() {
     let config = cluster(3, 4, eventual);
     let (two, three) = (TableIndex::new(2).unwrap(), TableIndex::new(3).unwrap());
     assert_eq!(config.classes().len(), 6);
-    assert_eq!((config.asked_for(two), config.asked_for(three)), (Some(24), Some(28)));
-    let asked = config.copies_asked_for();
+    assert_eq!(
+        (config.first_virtual_partition(two), config.first_virtual_partition(three)),
+        (Some(24), Some(28))
+    );
+    let asked = config.virtual_partition_replicas();
     assert_eq!(asked.len(), 8);
     let nodes = |place: usize| asked[place].iter().map(|copy| config.leader_of(*copy).0).collect();
     let all: Vec<Vec<u16>> = (0..8).map(nodes).collect();
     let three_each = [[10, 20, 30], [10, 20, 30], [20, 30, 10], [30, 10, 20]];
     assert_eq!(all[..4], three_each);
     assert_eq!(all[4..], [[10, 20], [10, 20], [20, 30], [30, 10]]);
-    assert_eq!(config.copies_of(PartitionId(9)), [PartitionId(5), PartitionId(13)]);
-    assert_eq!(config.copies_of(PartitionId(17)), [PartitionId(21)]);
-    assert_eq!(config.copies_of(PartitionId(3)), []);
+    assert_eq!(config.peer_partitions(PartitionId(9)), [PartitionId(5), PartitionId(13)]);
+    assert_eq!(config.peer_partitions(PartitionId(17)), [PartitionId(21)]);
+    assert_eq!(config.peer_partitions(PartitionId(3)), []);
 }

@@ -5,7 +5,7 @@ fn problem(text: &str) -> String {
     Config::parse("c.yaml", text).expect_err("must be refused").to_string()
 }
 
-/// A cluster of one node, four lines long, and more.
+/// Returns a four-line configuration for one node, followed by `more`.
 fn with(more: &str) -> String {
     format!(
         "cluster: quorate\nnodes:\n  - {{ id: 1, host: a.example, client: 7001, peer: 7101, \
@@ -13,13 +13,13 @@ fn with(more: &str) -> String {
     )
 }
 
-/// A cluster of three nodes, five lines long, and more.
+/// Returns a five-line configuration for three nodes, followed by `more`.
 fn three(more: &str) -> String {
     let node = |id| format!("  - {{ id: {id}, host: h{id}, client: 1, peer: 2, http: 3 }}\n");
     format!("cluster: quorate\nnodes:\n{}{more}", (1..=3).map(node).collect::<String>())
 }
 
-/// A cluster of one good node and another, on the same host unless it says otherwise.
+/// Returns a configuration with one valid node, followed by `node` as the second entry.
 fn second(node: &str) -> String {
     format!(
         "cluster: quorate\nnodes:\n  - {{ id: 1, host: a.example, client: 7001, peer: 7101, \
@@ -28,7 +28,7 @@ fn second(node: &str) -> String {
 }
 
 #[test]
-fn mistakes_are_named_with_their_place_and_what_would_be_right() {
+fn errors_give_location_and_remedy() {
     let ways = (1..=3).flat_map(|replicas| ["none", "interval", "sync"].map(|way| (replicas, way)));
     let eventual: String = ways
         .zip(1..)
@@ -39,7 +39,7 @@ fn mistakes_are_named_with_their_place_and_what_would_be_right() {
         })
         .collect();
     let cases: &[(String, &str)] = &[
-        // No YAML, or not one document of fields.
+        // Invalid YAML, or not a single mapping.
         ("".into(), "c.yaml:1:1: expected fields of the form `name: value`, found nothing"),
         (
             "quorate".into(),
@@ -54,7 +54,7 @@ fn mistakes_are_named_with_their_place_and_what_would_be_right() {
             "cluster: x\n---\ncluster: y".into(),
             "c.yaml:3:1: only single YAML document expected but multiple found",
         ),
-        // Fields that are unknown or missing.
+        // Unknown or missing fields.
         (
             with("partition: 12"),
             "c.yaml:5:1: partition: unknown field; did you mean \"partitions\"?",
@@ -98,7 +98,7 @@ fn mistakes_are_named_with_their_place_and_what_would_be_right() {
             with("tables: [ { name: cache } ]"),
             "c.yaml:5:11: tables[0].index: is missing; say which of the tables 0 to 15 it is",
         ),
-        // Values of the wrong kind.
+        // Values of the wrong type.
         (
             "cluster: 7".into(),
             "c.yaml:1:10: cluster: expected text, found 7; quote it if that is meant",
@@ -199,7 +199,7 @@ fn mistakes_are_named_with_their_place_and_what_would_be_right() {
             with("tables: [ { index: 16 } ]"),
             "c.yaml:5:20: tables[0].index: 16 is out of range; it may be 0 to 15",
         ),
-        // The same thing twice.
+        // Duplicates.
         (
             second("{ id: 1 }"),
             "c.yaml:4:11: nodes[1].id: id 1 is already used; give each node its own",
@@ -279,7 +279,8 @@ fn mistakes_are_named_with_their_place_and_what_would_be_right() {
             three("tables: [ { index: 2, durability: none, replicas: 3 } ]"),
             "c.yaml:6:35: tables[0].durability: durability none keeps no log, and acknowledged writes of replicated tables need one; use sync or interval, or 1 replica",
         ),
-        // The durability is the defaults' own, so what is wrong is the field that is written.
+        // The durability comes from the defaults, so the error points at the field that the table
+        // sets.
         (
             three(
                 "defaults: { replicas: 1, durability: none }\ntables: [ { index: 2, replicas: 3 } ]",
@@ -370,7 +371,7 @@ fn too_many_nodes_are_refused() {
 }
 
 #[test]
-fn what_is_left_out_has_its_default() {
+fn omitted_settings_use_defaults() {
     let config = config(&with("")).expect("valid");
     assert_eq!(config.partitions, 12);
     assert_eq!(config.limits, Limits::default());
@@ -380,8 +381,8 @@ fn what_is_left_out_has_its_default() {
     assert_eq!(config.tables.len(), 16);
     assert!(config.tables.iter().all(|table| table.class.to_string() == "strong,1,sync"));
     assert_eq!(config.replication, Replication::default());
-    assert_eq!(config.data_of(NodeId(7)).to_str(), Some("./data/node-7"));
-    // An empty section is as good as none: all of its lines may be comments.
+    assert_eq!(config.data_dir(NodeId(7)).to_str(), Some("./data/node-7"));
+    // An empty section counts as absent, because all its lines may be commented out.
     let empty = super::config(&with("data:\ntables:\nreplication:\nlimits:\nlog:\nbind:\n"));
     assert_eq!(empty, Ok(config));
 }
@@ -407,7 +408,7 @@ fn replicas_and_durability_have_defaults_by_the_number_of_nodes() {
 }
 
 #[test]
-fn the_table_of_http_has_a_name_or_a_number() {
+fn http_table_accepts_a_name_or_an_index() {
     let chosen = |more: &str| config(&with(more)).expect("valid").http_table.index();
     assert_eq!(chosen(""), 0);
     assert_eq!(chosen("http_table: 15"), 15);
@@ -415,7 +416,7 @@ fn the_table_of_http_has_a_name_or_a_number() {
 }
 
 #[test]
-fn what_is_written_is_read() {
+fn explicit_settings_are_parsed() {
     let config = config(
         "cluster: shop
 nodes:
@@ -485,7 +486,7 @@ limits:
         retain: 0,
     };
     assert_eq!(config.replication, replication);
-    assert_eq!(config.data_of(NodeId(3)).to_str(), Some("/var/lib/quorate/node-3"));
+    assert_eq!(config.data_dir(NodeId(3)).to_str(), Some("/var/lib/quorate/node-3"));
     let classes: Vec<_> = config.classes().iter().map(Class::to_string).collect();
     assert_eq!(classes, ["strong,1,sync", "strong,1,none"]);
 }

@@ -1,18 +1,19 @@
-//! The fields of `cluster.yaml` about security. No message repeats a value that may be a secret.
+//! Parses the security fields of `cluster.yaml`. Error messages never include a value that may be a
+//! secret.
 
 use super::{Encryption, Secret, Security, Tls};
 use crate::Node;
-use crate::yaml::{Fault, Field, Section};
+use crate::yaml::{Field, Section, YamlError};
 use quorate_acl::password::PasswordHash;
 use quorate_acl::user::{DEFAULT, User};
 
 const ALL_RIGHTS: &str = "~* &* +@all";
 
-/// Reads them from the top of the file.
-pub(crate) fn security(root: &Section<'_>, nodes: &[Node]) -> Result<Security, Fault> {
+/// Reads the security fields from the root section.
+pub(crate) fn security(root: &Section<'_>, nodes: &[Node]) -> Result<Security, YamlError> {
     for name in ["requirepass", "users", "acl_file", "secret", "http_token", "tls"] {
-        if root.names(name) {
-            root.need(name, "give it a value, in quotes if that begins with !, & or #")?;
+        if root.contains(name) {
+            root.require(name, "give it a value, in quotes if that begins with !, & or #")?;
         }
     }
     let mut security = Security::default();
@@ -26,7 +27,7 @@ pub(crate) fn security(root: &Section<'_>, nodes: &[Node]) -> Result<Security, F
     if let Some(field) = root.get("acl_file") {
         if security.has_users() {
             return Err(
-                field.fault("declare users in one place: there, or in `users` and `requirepass`")
+                field.error("declare users in one place: there, or in `users` and `requirepass`")
             );
         }
         security.acl_file = Some(field.text()?.into());
@@ -36,40 +37,40 @@ pub(crate) fn security(root: &Section<'_>, nodes: &[Node]) -> Result<Security, F
         root.get("http_token").map(|field| security.read_secret(field)).transpose()?;
     security.insecure = root.get("insecure").map_or(Ok(false), |field| field.flag())?;
     if nodes.iter().any(|node| node.tls_client.is_some()) {
-        root.need("tls", "a `tls_client` port needs certificates, such as { dir: certs }")?;
+        root.require("tls", "a `tls_client` port needs certificates, such as { dir: certs }")?;
     }
     security.tls = root.get("tls").map(|field| tls(field, security.has_users())).transpose()?;
     Ok(security)
 }
 
-/// A user that is on, unless its rules say otherwise.
-fn user(name: &[u8], rules: &str, field: &Field<'_>) -> Result<User, Fault> {
+/// Builds a user that is enabled unless its rules disable it.
+fn user(name: &[u8], rules: &str, field: &Field<'_>) -> Result<User, YamlError> {
     let rules = rules.split_ascii_whitespace().map(str::as_bytes);
     User::parse(name, b"on")
         .and_then(|user| user.with(rules))
-        .map_err(|error| field.fault(error.without_secrets()))
+        .map_err(|error| field.error(error.without_secrets()))
 }
 
 impl Security {
-    fn read_user(&mut self, section: &Section<'_>) -> Result<(), Fault> {
-        let name = section.need("name", "give the user a name")?;
+    fn read_user(&mut self, section: &Section<'_>) -> Result<(), YamlError> {
+        let name = section.require("name", "give the user a name")?;
         let named = user(name.text()?.as_bytes(), "", &name)?;
         if self.users.iter().any(|(known, _)| known.name() == named.name()) {
-            return Err(name.fault("this user is already declared; declare each once"));
+            return Err(name.error("this user is already declared; declare each once"));
         }
         let rules = section
-            .need("rules", &format!("say what it may do; \"{ALL_RIGHTS}\" is everything"))?;
+            .require("rules", &format!("say what it may do; \"{ALL_RIGHTS}\" is everything"))?;
         let has = |sign| {
             rules
                 .text()
                 .is_ok_and(|text| text.split_ascii_whitespace().any(|rule| rule.starts_with(sign)))
         };
         if has('>') {
-            self.in_clear.push(rules.path().to_owned());
+            self.plaintext_fields.push(rules.path().to_owned());
         }
         let user = user(named.name(), rules.text()?, &rules)?;
         if user.is_on() && !user.takes_any_password() && !has('>') && !has('#') {
-            section.need(
+            section.require(
                 "password",
                 "give { file: PATH }, { env: NAME } or { sha256: HASH }, or the rule nopass",
             )?;
@@ -77,8 +78,8 @@ impl Security {
         self.add_user(user, section.get("password"))
     }
 
-    /// `passwords` is one, or a list of them.
-    fn add_user(&mut self, mut user: User, passwords: Option<Field<'_>>) -> Result<(), Fault> {
+    /// Adds a user. `passwords` is a single password or a list.
+    fn add_user(&mut self, mut user: User, passwords: Option<Field<'_>>) -> Result<(), YamlError> {
         let mut unread = Vec::new();
         for field in
             passwords.into_iter().flat_map(|field| field.list().unwrap_or_else(|_| vec![field]))
@@ -96,22 +97,22 @@ impl Security {
             let hash = PasswordHash::parse(field.text()?.to_ascii_lowercase().as_bytes());
             let rule = format!(
                 "#{}",
-                hash.ok_or_else(|| field.fault("expected 64 hexadecimal digits"))?.hex()
+                hash.ok_or_else(|| field.error("expected 64 hexadecimal digits"))?.hex()
             );
             user = user
                 .with([rule.as_bytes()])
-                .map_err(|error| field.fault(error.without_secrets()))?;
+                .map_err(|error| field.error(error.without_secrets()))?;
         }
         self.users.push((user, unread));
         Ok(())
     }
 
-    fn read_secret(&mut self, field: Field<'_>) -> Result<Secret, Fault> {
+    fn read_secret(&mut self, field: Field<'_>) -> Result<Secret, YamlError> {
         if let Ok(text) = field.text() {
-            self.in_clear.push(field.path().to_owned());
+            self.plaintext_fields.push(field.path().to_owned());
             return Ok(Secret::Plain(text.to_owned()));
         }
-        let wrong = field.fault("expected { file: PATH }, { env: NAME }, or text in quotes");
+        let wrong = field.error("expected { file: PATH }, { env: NAME }, or text in quotes");
         match field
             .section(&["file", "env"])
             .map(|section| (section.get("file"), section.get("env")))
@@ -123,7 +124,7 @@ impl Security {
     }
 }
 
-fn tls(field: Field<'_>, has_users: bool) -> Result<Tls, Fault> {
+fn tls(field: Field<'_>, has_users: bool) -> Result<Tls, YamlError> {
     let section = field.section(&[
         "dir",
         "ca",
@@ -137,13 +138,13 @@ fn tls(field: Field<'_>, has_users: bool) -> Result<Tls, Fault> {
     let path = |name, within_dir| match section.get("dir").filter(|_| section.get(name).is_none()) {
         Some(dir) => Ok(format!("{}/{within_dir}", dir.text()?)),
         None => {
-            let field = section.need(
+            let field = section.require(
                 name,
                 "name a PEM file, or give `dir`: a folder that --role certs has filled",
             )?;
             match field.text()? {
                 text if text.contains("-----") => {
-                    Err(field.fault("expected the path of a file, not its content"))
+                    Err(field.error("expected the path of a file, not its content"))
                 }
                 path => Ok(path.to_owned()),
             }
@@ -161,7 +162,8 @@ fn tls(field: Field<'_>, has_users: bool) -> Result<Tls, Fault> {
         clients: section
             .get("clients")
             .map_or(Ok(Encryption::Required), |field| field.word(&ways))?,
-        // Without users, nothing else would keep strangers out.
+        // Require certificates by default if there are no users, because nothing else would
+        // authenticate clients.
         client_certificates: flag("client_certificates", !has_users)?,
         peers: flag("peers", true)?,
         http: flag("http", true)?,

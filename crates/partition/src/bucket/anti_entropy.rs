@@ -1,26 +1,29 @@
-//! Anti-entropy between the copies of an eventual table.
+//! Anti-entropy between the replicas of an eventual table.
 //!
-//! Each copy runs rounds against each other copy. A round has four steps:
+//! Each replica runs rounds against each other replica. A round has four steps:
 //!
-//! 1. The sender notes its watermark and requests the receiver's address, clock and hash tree leaves.
-//! 2. It requests the keys below the leaves that differ, and sends its records of the keys that differ.
+//! 1. The sender notes its watermark and requests the receiver's address, clock and hash tree
+//!    leaves.
+//! 2. It requests the keys below the leaves that differ, and sends its records of the keys that
+//!    differ.
 //! 3. The receiver acknowledges those records.
 //! 4. The sender sends the watermark from step 1, which the receiver adopts.
 //!
-//! Any failure abandons the round. Rounds must complete under constant writes too, because tombstones are
-//! collected only below the watermark.
+//! Any failure abandons the round. Rounds must complete under constant writes too, because
+//! tombstones are collected only below the watermark.
 
 use super::Bucket;
-use super::copies::{Between, KeyName, REPLY_TIMEOUT_MS};
+use super::replication::{KeyName, REPLY_TIMEOUT_MS, ReplicaPair};
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
-use quorate_base::rules::{Rule, kept};
-use quorate_batch::machine::Machine;
-use quorate_store::eventual::copy::{LEAF_BITS, TreeNode};
-use quorate_store::eventual::progress::{CopyAddress, RoundSummary, take_u64};
+use quorate_base::rules::{Rule, enabled};
+use quorate_batch::machine::StateMachine;
+use quorate_store::eventual::progress::{ReplicaAddress, RoundSummary, take_u64};
+use quorate_store::eventual::replica::{LEAF_BITS, TreeNode};
 use quorate_store::varint::take_bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The interval between rounds in ms, and the longer one while writes keep the copies different.
+/// The interval between rounds in ms. `BUSY_ROUND_MS` applies instead while writes keep the
+/// replicas different.
 const ROUND_MS: u64 = 1_000;
 const BUSY_ROUND_MS: u64 = 10_000;
 /// The most hash tree nodes that are requested before their repairs are sent.
@@ -37,7 +40,7 @@ pub(super) struct RepairRound {
     /// The sender's state when the round began.
     pub(super) summary: RoundSummary,
     /// The receiver's address, once its leaves have arrived.
-    pub(super) receiver: Option<CopyAddress>,
+    pub(super) receiver: Option<ReplicaAddress>,
     /// Differing nodes that are not requested yet.
     nodes: Vec<u64>,
     /// Requested nodes without a reply.
@@ -49,7 +52,7 @@ pub(super) struct RepairRound {
 }
 
 impl RepairRound {
-    /// Whether every difference has been found and sent.
+    /// Returns whether every difference has been found and sent.
     pub(super) fn is_complete(&self) -> bool {
         self.receiver.is_some()
             && self.nodes.is_empty()
@@ -62,24 +65,25 @@ impl RepairRound {
     }
 }
 
-/// The name of a round, which its replies repeat.
+/// The ID of an anti-entropy round, used to match replies to the round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RepairId {
-    /// The local copy and the remote copy.
+    /// The local replica and the remote replica.
     pub between: (PartitionId, PartitionId),
     number: u64,
 }
 
-/// A request of a round to the remote copy.
+/// An anti-entropy request to the remote replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RepairRequest {
-    /// Its leaves, unless they have this digest. The reply goes to [`Bucket::on_leaves`].
+    /// Requests the hash tree leaves, unless they have this digest. The reply goes to
+    /// [`Bucket::on_leaves`].
     Leaves([u8; 8]),
     /// The keys below each of these nodes. Each reply goes to [`Bucket::on_keys`].
     Keys(Vec<u64>),
 }
 
-impl<M: Machine> Bucket<M> {
+impl<M: StateMachine> Bucket<M> {
     /// Starts the rounds that are due, and returns the next requests of all rounds.
     pub fn repair_requests(&mut self, now: Now) -> Vec<(RepairId, RepairRequest)> {
         let is_short = self.is_short_of_memory();
@@ -98,7 +102,7 @@ impl<M: Machine> Bucket<M> {
             let longest = if is_urgent { ROUND_MS } else { BUSY_ROUND_MS };
             for to in others {
                 let between = (*from, *to);
-                let owed = self.copies.owed.entry(between).or_default();
+                let owed = self.copies.queues.entry(between).or_default();
                 owed.round.take_if(|round| {
                     round.is_waiting() && now.mono >= round.active_at + REPLY_TIMEOUT_MS
                 });
@@ -120,7 +124,7 @@ impl<M: Machine> Bucket<M> {
                 let is_quiet = now.mono >= owed.changed_at + ROUND_MS && owed.is_empty();
                 let is_overdue = owed.compared.is_none_or(|at| now.mono >= at + longest);
                 let is_due = now.mono >= owed.compare_at && (is_quiet || is_overdue);
-                if !is_due || !kept(Rule::CopiesAreCompared) {
+                if !is_due || !enabled(Rule::CopiesAreCompared) {
                     continue;
                 }
                 owed.compare_at = now.mono + ROUND_MS;
@@ -128,7 +132,7 @@ impl<M: Machine> Bucket<M> {
                 let number = owed.next_number();
                 owed.round = Some(RepairRound {
                     number,
-                    summary: copy.progress.summary(partition.replica.stamped()),
+                    summary: copy.progress.summary(partition.replica.last_timestamp()),
                     receiver: None,
                     nodes: Vec::new(),
                     requested: BTreeSet::new(),
@@ -150,7 +154,7 @@ impl<M: Machine> Bucket<M> {
     pub fn on_leaves(&mut self, id: RepairId, reply: Option<&[u8]>, now: Now) {
         let Some(mut round) = self.take_round(id, |round| round.receiver.is_none()) else { return };
         let Some(mut reply) = reply else { return };
-        let Some(address) = CopyAddress::read(&mut reply) else { return };
+        let Some(address) = ReplicaAddress::read(&mut reply) else { return };
         let Some(stamp) = take_u64(&mut reply) else { return };
         let Some(nodes) = self.differing_nodes(id.between.0, reply) else { return };
         if !self.learn_address(id.between, address) {
@@ -162,7 +166,7 @@ impl<M: Machine> Bucket<M> {
             writers.filter(|one| one.node() == address.writer.node() && *one != address.writer);
         self.copies.collectors.entry(id.between.0).or_default().retire(replaced);
         (round.receiver, round.nodes, round.active_at) = (Some(address), nodes, now.mono);
-        let owed = self.copies.owed.entry(id.between).or_default();
+        let owed = self.copies.queues.entry(id.between).or_default();
         (owed.compared, owed.stamp) = (Some(now.mono), Millis(stamp));
         owed.round = Some(round);
     }
@@ -177,7 +181,7 @@ impl<M: Machine> Bucket<M> {
         else {
             return;
         };
-        let owed = self.copies.owed.entry(id.between).or_default();
+        let owed = self.copies.queues.entry(id.between).or_default();
         owed.keys_compared += compared;
         owed.repairs += repairs.len() as u64;
         round.requested.remove(&node);
@@ -192,11 +196,12 @@ impl<M: Machine> Bucket<M> {
         id: RepairId,
         expects: impl Fn(&RepairRound) -> bool,
     ) -> Option<RepairRound> {
-        let owed = self.copies.owed.get_mut(&id.between)?;
+        let owed = self.copies.queues.get_mut(&id.between)?;
         owed.round.take_if(|round| round.number == id.number && expects(round))
     }
 
-    /// Returns the hash tree nodes below which the local copy differs from the leaves in `reply`.
+    /// Returns the hash tree nodes below which the local replica differs from the leaves in
+    /// `reply`.
     fn differing_nodes(&self, from: PartitionId, mut reply: &[u8]) -> Option<Vec<u64>> {
         if reply.is_empty() {
             return Some(Vec::new());
@@ -224,7 +229,7 @@ impl<M: Machine> Bucket<M> {
     /// Returns the number of local keys below `node`, and those whose digests differ from `reply`.
     fn differing_keys(
         &self,
-        (from, _): Between,
+        (from, _): ReplicaPair,
         node: u64,
         mut reply: &[u8],
     ) -> Option<(u64, Vec<KeyName>)> {
@@ -239,7 +244,7 @@ impl<M: Machine> Bucket<M> {
         let copy = tables.eventual()?;
         let (mut compared, mut differing) = (0, Vec::new());
         for table in TableIndex::all().filter(|table| copy.rules[table.index()].is_some()) {
-            tables.beginning(table, node.bits, node.depth, &mut |item| {
+            tables.for_each_with_prefix(table, node.bits, node.depth, &mut |item| {
                 let hash = tables.hasher().hash(item.key());
                 let digest = copy.digest((table, hash), item.value().content());
                 compared += 1;

@@ -1,146 +1,154 @@
-//! Which node should lead: handing over before a stop, drifting back after a failure, and
-//! succeeding a leader that is known to be dead.
+//! Leader placement: transferring leadership before shutdown, returning it to the preferred node,
+//! and quickly replacing a dead leader.
 //!
-//! Raft sees to it that there is a leader; which node that is, it leaves to chance. Three wishes
-//! are added here, and none of them is more than a wish: each ends in a transfer or an election
-//! that raft may refuse.
+//! Raft elects a leader but leaves the choice of node to chance. This module adds three best-effort
+//! policies. Each results in a transfer or an election, which raft may reject.
 //!
-//! - A node that stops hands over what it leads, to the reachable replica that lags least.
-//! - Every partition has a *preferred* leader, so that the load is spread. A leader in its place
-//!   hands over once that node has been linked for a while, has caught up and is healthy
-//!   ([`super::failback`]), one partition of a Bucket at a time.
-//! - When a leader's process is known to be dead, no election timeout is waited for: the replicas
-//!   take turns in standing at once, in an order that all of them know. Where it does not answer
-//!   they do so as soon as their promises to it end.
+//! - A node that shuts down transfers each of its partitions to the reachable replica with the
+//!   least lag.
+//! - Every partition has a *preferred* leader, which spreads the load. Another leader transfers to
+//!   the preferred node once that node has been connected for a while, has caught up and is healthy
+//!   ([`super::failback`]). A Bucket transfers one partition at a time.
+//! - When the leader's process is known to be dead, the replicas skip the election timeout and
+//!   campaign one after another in a fixed order. If the leader is merely unresponsive, they do so
+//!   as soon as their follower leases expire.
 
 use super::Bucket;
 use super::failback::Failback;
-use super::nodes::may_live;
+use super::nodes::is_current_generation;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId};
-use quorate_batch::machine::Machine;
+use quorate_batch::machine::StateMachine;
 use quorate_cluster::topology::Placement;
 use quorate_consensus::{Group, Progress, ReplicaId, Role};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// For how long the preferred leader must have been linked before it is given the lead back, in ms.
-pub(crate) const DRIFT_AFTER_MS: u64 = 5_000;
+/// The time in ms for which the preferred leader must have been connected before leadership returns
+/// to it.
+pub(crate) const FAILBACK_AFTER_MS: u64 = 5_000;
 
-/// Entries that the preferred leader may lack and still count as caught up: they leave with the
-/// transfer, during which nothing is proposed.
-const DRIFT_LAG_MAX: u64 = 256;
+/// The maximum lag in entries at which the preferred leader counts as caught up. The missing
+/// entries are sent during the transfer, while proposals are blocked.
+const FAILBACK_LAG_MAX: u64 = 256;
 
-/// How long a replica's turn to succeed a dead leader is, in ms. Long enough for a round of votes
-/// and its sync; a replica that lacks entries which another has loses it, and the next one stands.
-const TURN_MS: u64 = 75;
+/// The time in ms that each replica has to campaign after a leader dies. It allows one round of
+/// votes, including the sync. If a replica loses because its log is behind, the next one campaigns.
+const CAMPAIGN_SLOT_MS: u64 = 75;
 
-/// After so long the election timeouts of the groups have seen to it.
-const SUCCESSION_MS: u64 = 2_000;
+/// The time in ms after which ordered campaigning stops, because raft's election timeouts have
+/// taken over.
+const ORDERED_CAMPAIGN_MS: u64 = 2_000;
 
-/// What a Bucket knows beside raft of which node should lead.
+/// A Bucket's state for steering leadership towards particular nodes.
 #[derive(Debug)]
-pub(crate) struct Wishes {
+pub(crate) struct LeaderBalancer {
     placement: Arc<Placement>,
-    /// Partitions that another node is to lead than the one that the placement prefers.
-    moved: BTreeMap<PartitionId, NodeId>,
-    /// Since when each life of a node has been linked, in ms of the monotonic clock.
+    /// Overrides of the placement's preferred leader, by partition.
+    overrides: BTreeMap<PartitionId, NodeId>,
+    /// The incarnation of each connected node, and the monotonic time in ms since which it has been
+    /// connected.
     linked: BTreeMap<NodeId, (Incarnation, u64)>,
-    /// Partitions whose leader is dead or suspected: which node led, and since when that is known.
-    orphans: BTreeMap<PartitionId, (NodeId, u64)>,
+    /// Partitions whose leader is dead or suspected, each with that leader and the monotonic time
+    /// in ms of the detection.
+    leaderless: BTreeMap<PartitionId, (NodeId, u64)>,
     /// The health and backoff of each partition's preferred leader, unless that is this node.
     failbacks: BTreeMap<PartitionId, Failback>,
-    /// The node stops: it leads as little as it can.
-    retires: bool,
+    /// Whether this node is shutting down and therefore avoids leadership.
+    is_draining: bool,
 }
 
-impl Wishes {
-    /// Each partition is to be led by the node that the placement prefers.
-    pub(crate) fn new(placement: Arc<Placement>) -> Wishes {
-        Wishes {
+impl LeaderBalancer {
+    /// Creates a balancer that uses the placement's preferred leaders.
+    pub(crate) fn new(placement: Arc<Placement>) -> LeaderBalancer {
+        LeaderBalancer {
             placement,
-            moved: BTreeMap::new(),
+            overrides: BTreeMap::new(),
             linked: BTreeMap::new(),
-            orphans: BTreeMap::new(),
+            leaderless: BTreeMap::new(),
             failbacks: BTreeMap::new(),
-            retires: false,
+            is_draining: false,
         }
     }
 
-    /// The node that is to lead a partition.
+    /// Returns the preferred leader of a partition.
     fn preferred(&self, id: PartitionId) -> Option<NodeId> {
-        self.moved.get(&id).copied().or_else(|| self.placement.preferred(id))
+        self.overrides.get(&id).copied().or_else(|| self.placement.preferred(id))
     }
 }
 
-impl<M: Machine> Bucket<M> {
-    /// The node stops: hands over every partition led here to the reachable replica that lags
-    /// least. Returns how many are still led here that another node could lead. To be called until
-    /// that is none, or patience ends.
+impl<M: StateMachine> Bucket<M> {
+    /// Starts transferring each locally led partition to the reachable replica with the least lag,
+    /// before shutdown.
+    ///
+    /// Returns the number of partitions that are still led here and have an eligible successor.
+    /// Call this repeatedly until it returns zero or the caller times out.
     pub fn hand_over(&mut self) -> usize {
-        self.wishes.retires = true;
+        self.balancer.is_draining = true;
         let mut left = 0;
         for index in 0..self.partitions.len() {
             let id = PartitionId(index as u16);
-            let (neighbours, generations) = (&self.neighbours, &self.generations);
+            let (neighbours, generations) = (&self.liveness, &self.generations);
             let Some(partition) = &mut self.partitions[index] else { continue };
             let Some(journal) = partition.journal_mut() else { continue };
             let group = journal.group_mut();
             let reachable = |one: &Progress| {
-                let is_away = neighbours.is_away(one.id.node());
-                one.is_active && !is_away && may_live(generations, id, one.id)
+                let is_away = neighbours.is_unavailable(one.id.node());
+                one.is_active && !is_away && is_current_generation(generations, id, one.id)
             };
-            let Some(heir) = heir(group, reachable) else { continue };
+            let Some(heir) = transferee(group, reachable) else { continue };
             left += 1;
             if !group.is_transferring() {
                 journal.transfer(heir.id);
             }
-            self.touch(id);
+            self.mark_dirty(id);
         }
         left
     }
 
-    /// From now on `node` is to lead the partition, until the process ends. If this node leads it,
-    /// it hands over now. Tells whether it begins to.
+    /// Makes `node` the partition's preferred leader until this process exits. If this node is the
+    /// leader, it starts a transfer immediately. Returns whether a transfer began.
     pub fn prefer(&mut self, id: PartitionId, node: NodeId) -> bool {
-        if self.wishes.placement.replicas(id).is_empty() {
+        if self.balancer.placement.replicas(id).is_empty() {
             return false;
         }
-        self.wishes.moved.insert(id, node);
-        self.wishes.failbacks.remove(&id);
+        self.balancer.overrides.insert(id, node);
+        self.balancer.failbacks.remove(&id);
         let Some(Some(partition)) = self.partitions.get_mut(id.index()) else { return false };
         let Some(journal) = partition.journal_mut() else { return false };
         let group = journal.group_mut();
-        // Not to a replica that learns, nor to one that is lost.
+        // Never transfer to a learner or to a replica of an obsolete generation.
         let generations = &self.generations;
-        let begun = heir(group, |one| one.id.node() == node && may_live(generations, id, one.id))
-            .is_some_and(|heir| journal.transfer(heir.id));
-        self.touch(id);
+        let begun = transferee(group, |one| {
+            one.id.node() == node && is_current_generation(generations, id, one.id)
+        })
+        .is_some_and(|heir| journal.transfer(heir.id));
+        self.mark_dirty(id);
         begun
     }
 
-    /// The node that is to lead a partition.
+    /// Returns the preferred leader of a partition.
     pub fn preferred(&self, id: PartitionId) -> Option<NodeId> {
-        self.wishes.preferred(id)
+        self.balancer.preferred(id)
     }
 
-    /// Gives a partition back to the leader it is meant to have, one at a time.
-    pub(super) fn drift_back(&mut self, now: Now) {
+    /// Transfers leadership back to the preferred leaders, one partition at a time.
+    pub(super) fn transfer_to_preferred(&mut self, now: Now) {
         self.note_links(now.mono);
         let transfers = |one: &super::Partition<M>| {
             one.journal().is_some_and(|journal| journal.group().is_transferring())
         };
-        let mut may_transfer = !self.wishes.retires && !self.partitions().any(transfers);
-        for id in self.wishes.placement.partitions() {
+        let mut may_transfer = !self.balancer.is_draining && !self.partitions().any(transfers);
+        for id in self.balancer.placement.partitions() {
             let Some(target) = self.failback_target(id, now.mono).filter(|_| may_transfer) else {
                 continue;
             };
             let partition = self.partitions.get_mut(id.index()).and_then(Option::as_mut);
             if let Some(journal) = partition.and_then(super::Partition::journal_mut)
-                && let Some(failback) = self.wishes.failbacks.get_mut(&id)
+                && let Some(failback) = self.balancer.failbacks.get_mut(&id)
                 && journal.transfer(target)
             {
                 failback.transfer_began(now.mono);
-                self.touch(id);
+                self.mark_dirty(id);
                 may_transfer = false;
             }
         }
@@ -150,87 +158,92 @@ impl<M: Machine> Bucket<M> {
     /// leads the partition and a transfer is due.
     fn failback_target(&mut self, id: PartitionId, mono: u64) -> Option<ReplicaId> {
         let partition = self.partitions.get_mut(id.index())?.as_mut()?;
-        let preferred = self.wishes.preferred(id).filter(|node| *node != partition.node())?;
-        let incarnation = *self.neighbours.lives.get(&preferred)?;
+        let preferred = self.balancer.preferred(id).filter(|node| *node != partition.node())?;
+        let incarnation = *self.liveness.incarnations.get(&preferred)?;
         let journal = partition.journal_mut()?;
         let (leads, group) = (journal.leads(), journal.group_mut());
 
         let fresh = || Failback::new(preferred, incarnation);
-        let failback = self.wishes.failbacks.entry(id).or_insert_with(fresh);
+        let failback = self.balancer.failbacks.entry(id).or_insert_with(fresh);
         if !failback.describes(preferred, incarnation) {
             *failback = fresh();
         }
-        failback.observe_leader(group, !self.neighbours.is_away(preferred), mono);
+        failback.observe_leader(group, !self.liveness.is_unavailable(preferred), mono);
 
-        let linked = self.wishes.linked.get(&preferred);
-        let steady = linked.is_some_and(|(_, since)| since.saturating_add(DRIFT_AFTER_MS) <= mono);
-        let is_preferred =
-            |one: &Progress| one.id.node() == preferred && may_live(&self.generations, id, one.id);
-        let Some(target) = heir(group, is_preferred).filter(|_| leads && steady) else {
+        let linked = self.balancer.linked.get(&preferred);
+        let steady =
+            linked.is_some_and(|(_, since)| since.saturating_add(FAILBACK_AFTER_MS) <= mono);
+        let is_preferred = |one: &Progress| {
+            one.id.node() == preferred && is_current_generation(&self.generations, id, one.id)
+        };
+        let Some(target) = transferee(group, is_preferred).filter(|_| leads && steady) else {
             failback.stop_probing();
             return None;
         };
         if failback.probe(group, target.matched, mono) {
-            self.touch(id);
+            self.mark_dirty(id);
             return None;
         }
-        let caught_up = target.matched.saturating_add(DRIFT_LAG_MAX) >= group.last_index();
+        let caught_up = target.matched.saturating_add(FAILBACK_LAG_MAX) >= group.last_index();
         (target.is_active && caught_up && failback.is_due(mono)).then_some(target.id)
     }
 
-    /// Notes since when each node has been linked, as far as ticks tell.
+    /// Records since when each node has been connected, at the resolution of a tick.
     fn note_links(&mut self, mono: u64) {
-        let (lives, neighbours) = (&self.neighbours.lives, &self.neighbours);
-        let linked = &mut self.wishes.linked;
-        linked
-            .retain(|node, (life, _)| !neighbours.is_away(*node) && lives.get(node) == Some(life));
-        for (node, life) in lives.iter().filter(|(node, _)| !neighbours.is_away(**node)) {
+        let (lives, neighbours) = (&self.liveness.incarnations, &self.liveness);
+        let linked = &mut self.balancer.linked;
+        linked.retain(|node, (life, _)| {
+            !neighbours.is_unavailable(*node) && lives.get(node) == Some(life)
+        });
+        for (node, life) in lives.iter().filter(|(node, _)| !neighbours.is_unavailable(**node)) {
             linked.entry(*node).or_insert((*life, mono));
         }
     }
 
-    /// The process on `node` is dead: no promise made to it binds any more, and its partitions are
-    /// succeeded to without waiting for a timeout. See [`Group::leader_is_dead`] for the evidence
-    /// that this takes.
+    /// Handles the confirmed death of the process on `node`. Follower leases granted to it are
+    /// void, so its partitions hold elections without waiting for a timeout. See
+    /// [`Group::leader_is_dead`] for the required evidence.
     pub fn leader_died(&mut self, node: NodeId, now: Now) {
         for index in 0..self.partitions.len() {
             let Some(partition) = &mut self.partitions[index] else { continue };
             let Some(journal) = partition.journal_mut() else { continue };
             if journal.group_mut().leader_is_dead(node) {
-                self.wishes.orphans.insert(PartitionId(index as u16), (node, now.mono));
+                self.balancer.leaderless.insert(PartitionId(index as u16), (node, now.mono));
             }
         }
-        self.succeed(now);
+        self.campaign_if_leaderless(now);
     }
 
-    /// The node does not answer. Promises to it bind as long as they do; its partitions are succeeded
-    /// to as soon as that is over, in turns rather than at random times. Where a majority does not
-    /// answer this node leads no more.
+    /// Handles an unresponsive node. Follower leases granted to it remain valid; once they expire,
+    /// the replicas of its partitions campaign in a fixed order instead of at random times. This
+    /// node steps down in any group whose quorum is unresponsive.
     pub(super) fn leader_suspected(&mut self, node: NodeId, now: Now) {
         for index in 0..self.partitions.len() {
-            let neighbours = &self.neighbours;
+            let neighbours = &self.liveness;
             let Some(partition) = &mut self.partitions[index] else { continue };
             let Some(journal) = partition.journal_mut() else { continue };
             let voters = &journal.group().members().voters;
-            let near = voters.iter().filter(|voter| !neighbours.is_away(voter.node())).count();
+            let near =
+                voters.iter().filter(|voter| !neighbours.is_unavailable(voter.node())).count();
             if near <= voters.len() / 2 && journal.group_mut().resign() {
-                self.touch(PartitionId(index as u16));
+                self.mark_dirty(PartitionId(index as u16));
             } else if journal.group().leader().is_some_and(|leader| leader.node() == node) {
-                self.wishes.orphans.insert(PartitionId(index as u16), (node, now.mono));
+                self.balancer.leaderless.insert(PartitionId(index as u16), (node, now.mono));
             }
         }
-        self.succeed(now);
+        self.campaign_if_leaderless(now);
     }
 
-    /// The node answers again: its partitions are its own.
+    /// Cancels the pending elections for the partitions of a node that is responding again.
     pub(super) fn leader_trusted(&mut self, node: NodeId) {
-        self.wishes.orphans.retain(|_, (leader, _)| *leader != node);
+        self.balancer.leaderless.retain(|_, (leader, _)| *leader != node);
     }
 
-    /// Stands for election where a leader is known to be dead, or does not answer, and it is this
-    /// node's turn.
-    pub(super) fn succeed(&mut self, now: Now) {
-        let orphans: Vec<_> = self.wishes.orphans.iter().map(|(id, one)| (*id, *one)).collect();
+    /// Campaigns in each partition whose leader is dead or unresponsive, if this node is next in
+    /// the campaign order.
+    pub(super) fn campaign_if_leaderless(&mut self, now: Now) {
+        let orphans: Vec<_> =
+            self.balancer.leaderless.iter().map(|(id, one)| (*id, *one)).collect();
         for (id, (dead, since)) in orphans {
             let passed = now.mono.saturating_sub(since);
             let Some(Some(partition)) = self.partitions.get_mut(id.index()) else { continue };
@@ -238,29 +251,30 @@ impl<M: Machine> Bucket<M> {
             let Some(journal) = partition.journal_mut() else { continue };
             let group = journal.group_mut();
             let led = group.leader().is_some_and(|leader| leader.node() != dead);
-            if led || passed > SUCCESSION_MS {
-                self.wishes.orphans.remove(&id);
+            if led || passed > ORDERED_CAMPAIGN_MS {
+                self.balancer.leaderless.remove(&id);
                 continue;
             }
             let voters = group.members().voters.iter().map(|voter| voter.node());
             let left: Vec<NodeId> = voters.filter(|voter| *voter != dead).collect();
-            let turn = id.index() + (passed / TURN_MS) as usize;
-            if !self.wishes.retires && left.get(turn % left.len().max(1)) == Some(&node) {
+            let turn = id.index() + (passed / CAMPAIGN_SLOT_MS) as usize;
+            if !self.balancer.is_draining && left.get(turn % left.len().max(1)) == Some(&node) {
                 group.campaign();
-                self.touch(id);
+                self.mark_dirty(id);
             }
         }
     }
 }
 
-/// Of the other voters that `fits`, the one that lags least; none where this replica does not lead.
-fn heir(group: &Group, fits: impl Fn(&Progress) -> bool) -> Option<Progress> {
+/// Returns the other voter that satisfies `fits` and has the least lag. Returns `None` if there is
+/// none or this replica is not the leader.
+fn transferee(group: &Group, fits: impl Fn(&Progress) -> bool) -> Option<Progress> {
     if group.role() != Role::Leader {
         return None;
     }
     let other = |one: &Progress| one.id != group.id() && group.members().voters.contains(&one.id);
     let others = group.progress().into_iter().filter(|one| other(one) && fits(one));
-    // The first of those that lag equally.
+    // Reverse the order so that the first replica wins a tie.
     others.rev().max_by_key(|one| (!one.awaits_snapshot, one.matched))
 }
 

@@ -1,45 +1,49 @@
-//! Nodes and their replicas: which nodes can be reached, which replicas here take part, and which of
-//! other nodes may still be there.
+//! Node liveness and replica status: which nodes are reachable, which local replicas participate in
+//! raft, and which remote replicas are obsolete.
 
 use super::{Bucket, Outbox};
 use crate::Partition;
-use crate::journal::Journal;
+use crate::proposals::ProposalPipeline;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId};
-use quorate_batch::machine::Machine;
-use quorate_consensus::{ReplicaId, Setup};
+use quorate_batch::machine::StateMachine;
+use quorate_consensus::{GroupConfig, ReplicaId};
 use std::collections::BTreeMap;
 
-impl<M: Machine> Bucket<M> {
-    /// Places a replicated partition here.
+impl<M: StateMachine> Bucket<M> {
+    /// Adds a replicated partition to this Bucket.
     pub fn place(&mut self, mut partition: Partition<M>) {
         let id = partition.id();
-        self.copies.begin(&mut partition, self.life);
-        if !votes(&partition) {
-            self.unsound.insert(id);
+        self.copies.begin(&mut partition, self.incarnation);
+        if !is_voter(&partition) {
+            self.unverified.insert(id);
         }
         self.partitions[id.index()] = Some(partition);
-        self.touch(id);
+        self.mark_dirty(id);
     }
 
-    /// The replica of a partition may have lost what it acknowledged. It takes no part before
-    /// [`Bucket::settle`].
-    pub fn suspect(&mut self, id: PartitionId) {
+    /// Marks a partition's local replica as possibly having lost acknowledged data. It does not
+    /// participate in raft until [`Bucket::resolve_unverified`] is called.
+    pub fn mark_unverified(&mut self, id: PartitionId) {
         self.suspects.insert(id);
-        self.unsound.insert(id);
+        self.unverified.insert(id);
     }
 
-    /// Partitions whose replica here cannot verify what it acknowledged: it is suspect or still
-    /// learns. [`Outbox::sound`] says what becomes of them.
-    pub fn unsound(&self) -> impl Iterator<Item = PartitionId> {
-        self.unsound.iter().copied()
+    /// Returns the partitions whose local replica is unverified: it may have lost data or is still
+    /// a learner. [`Outbox::verified`] reports when they become verified.
+    pub fn unverified(&self) -> impl Iterator<Item = PartitionId> {
+        self.unverified.iter().copied()
     }
 
-    /// The suspicion of a partition's replica is settled: it goes on as the replica of `setup`, or as
-    /// itself.
+    /// Lets a replica that was suspected of data loss participate in raft again. It takes the new
+    /// identity in `setup`, or keeps its own if `setup` is `None`.
     ///
     /// # Errors
-    /// In words, if the replica cannot go on.
-    pub fn settle(&mut self, id: PartitionId, setup: Option<&Setup>) -> Result<(), String> {
+    /// Returns a description if the replica cannot take the new identity.
+    pub fn resolve_unverified(
+        &mut self,
+        id: PartitionId,
+        setup: Option<&GroupConfig>,
+    ) -> Result<(), String> {
         let known = self.partitions.get_mut(id.index()).and_then(Option::as_mut);
         let Some(journal) = known.and_then(Partition::journal_mut) else { return Ok(()) };
         if self.suspects.contains(&id)
@@ -48,20 +52,21 @@ impl<M: Machine> Bucket<M> {
             journal.group_mut().rename(setup)?;
         }
         self.suspects.remove(&id);
-        self.touch(id);
+        self.mark_dirty(id);
         Ok(())
     }
 
-    /// The groups take no part until the cluster is formed: with a disk that holds nothing, this
-    /// node cannot know yet whether its replicas have promised anything.
-    pub fn sleep(&mut self) {
-        self.asleep = Some(Vec::new());
+    /// Pauses the raft groups until the cluster is formed. A node with an empty disk cannot know
+    /// yet whether its replicas have previously voted or acknowledged entries.
+    pub fn pause_raft(&mut self) {
+        self.paused_messages = Some(Vec::new());
     }
 
-    /// The cluster is formed: the first leaders of new groups stand for election.
+    /// Resumes the raft groups once the cluster is formed. The preferred leader of each new group
+    /// starts an election.
     pub fn form(&mut self, now: Now) {
-        for (partition, message) in self.asleep.take().into_iter().flatten() {
-            // A reborn replica is told what was meant for the one before it.
+        for (partition, message) in self.paused_messages.take().into_iter().flatten() {
+            // Ignore errors: a recreated replica may receive messages meant for its predecessor.
             let _ = self.raft(partition, &message, now);
         }
         for index in 0..self.partitions.len() {
@@ -69,84 +74,91 @@ impl<M: Machine> Bucket<M> {
             if self.suspects.contains(&partition.id()) {
                 continue;
             }
-            let preferred = self.neighbours.topology.placement().preferred(partition.id());
+            let preferred = self.liveness.topology.placement().preferred(partition.id());
             let first = preferred == Some(partition.node());
             if let Some(journal) = partition.journal_mut()
-                && (first && journal.group().term() == 0 || journal.group().members().is_sole())
+                && (first && journal.group().term() == 0
+                    || journal.group().members().is_single_voter())
             {
                 journal.group_mut().campaign();
-                self.touch(PartitionId(index as u16));
+                self.mark_dirty(PartitionId(index as u16));
             }
         }
     }
 
-    /// A node tells the generations of its replicas: earlier ones have lost what they promised.
-    pub fn reborn(&mut self, node: NodeId, generations: &[(PartitionId, u32)]) {
+    /// Records the replica generations that a node has announced. Its replicas of earlier
+    /// generations have lost their state.
+    pub fn record_generations(&mut self, node: NodeId, generations: &[(PartitionId, u32)]) {
         for &(partition, generation) in generations {
             let known = self.generations.entry((partition, node)).or_insert(generation);
             *known = generation.max(*known);
         }
     }
 
-    /// Whether a replica of a partition may still be there.
-    pub(super) fn lives(&self, partition: PartitionId, id: ReplicaId) -> bool {
-        may_live(&self.generations, partition, id)
+    /// Returns whether a replica may still exist, that is, its node has announced no later
+    /// generation.
+    pub(super) fn is_current_replica(&self, partition: PartitionId, id: ReplicaId) -> bool {
+        is_current_generation(&self.generations, partition, id)
     }
 
-    /// Tells of the replicas that have come to vote.
+    /// Reports the unverified replicas that have become voters and are no longer suspected of data
+    /// loss.
     pub(super) fn verify(&mut self, out: &mut Outbox) {
         let (partitions, suspects) = (&self.partitions, &self.suspects);
         let verified = |id: &PartitionId| {
             let partition = partitions.get(id.index()).and_then(Option::as_ref);
-            !suspects.contains(id) && partition.is_some_and(votes)
+            !suspects.contains(id) && partition.is_some_and(is_voter)
         };
-        out.sound.extend(self.unsound.extract_if(.., verified));
+        out.verified.extend(self.unverified.extract_if(.., verified));
     }
 
-    /// The node goes on in a later life, before it has served in the one that it began in.
-    pub fn relive(&mut self, life: Incarnation) {
-        self.life = life;
-        self.partitions.iter_mut().flatten().for_each(|partition| partition.relive(life));
+    /// Switches to a later incarnation of this node. Call this only before the node has served
+    /// requests in its initial incarnation.
+    pub fn bump_incarnation(&mut self, life: Incarnation) {
+        self.incarnation = life;
+        self.partitions.iter_mut().flatten().for_each(|partition| partition.bump_incarnation(life));
     }
 
-    /// A node lives and can be reached.
+    /// Records that this incarnation of a node is reachable.
     pub fn node_up(&mut self, node: NodeId, life: Incarnation, out: &mut Outbox) {
-        let known = self.neighbours.lives.get(&node).copied();
-        self.neighbours.alive(node, life);
+        let known = self.liveness.incarnations.get(&node).copied();
+        self.liveness.mark_alive(node, life);
         for index in 0..self.partitions.len() {
             let Some(partition) = &mut self.partitions[index] else { continue };
             if known.is_some_and(|known| known < life) {
                 partition.coordinator_lost(node, &mut out.effects);
             }
-            partition.coordinator_began(node, life);
-            self.touch(PartitionId(index as u16));
+            partition.record_incarnation(node, life);
+            self.mark_dirty(PartitionId(index as u16));
         }
     }
 
-    /// A node cannot be reached; `ended` if that life of it is known to be over.
+    /// Records that a node is unreachable. `ended` is its incarnation if that is known to have
+    /// exited.
     pub fn node_down(&mut self, node: NodeId, ended: Option<Incarnation>, out: &mut Outbox) {
-        self.neighbours.unreachable.insert(node);
-        self.neighbours.suspected.remove(&node);
+        self.liveness.unreachable.insert(node);
+        self.liveness.suspected.remove(&node);
         if let Some(life) = ended {
-            self.neighbours.gone(node, life);
+            self.liveness.mark_exited(node, life);
         }
         for index in 0..self.partitions.len() {
             let Some(partition) = &mut self.partitions[index] else { continue };
             partition.coordinator_lost(node, &mut out.effects);
-            partition.clients_lost(node);
+            partition.remove_node_waiters(node);
             if let Some(journal) = partition.journal_mut() {
-                // What was on its way to it is lost: a leader sends it again.
+                // Messages in flight to the node are lost, so the leader must resend them.
                 let there = journal.group().members().of_node(node);
                 there.into_iter().for_each(|id| journal.group_mut().unreachable(id));
-                self.touch(PartitionId(index as u16));
+                self.mark_dirty(PartitionId(index as u16));
             }
         }
     }
 
-    /// A linked node does not answer. What its transactions hold here without a log is given up, and
-    /// the partitions that it leads are succeeded to as soon as the promises to it end.
+    /// Handles a node that is connected but unresponsive. Releases the unlogged locks of its
+    /// transactions. The partitions that it leads hold elections as soon as their follower leases
+    /// expire.
     pub fn node_suspected(&mut self, node: NodeId, now: Now, out: &mut Outbox) {
-        self.neighbours.suspected.insert(node);
+        self.liveness.suspected.insert(node);
         for partition in self.partitions.iter_mut().flatten() {
             partition.coordinator_lost(node, &mut out.effects);
         }
@@ -154,19 +166,20 @@ impl<M: Machine> Bucket<M> {
         self.leader_suspected(node, now);
     }
 
-    /// A node says that it is busy with long work: it is waited for.
+    /// Extends the timeouts for a node that has reported long-running work.
     pub fn node_busy(&mut self, node: NodeId, now: Now) {
-        self.patience.busy(now.mono);
+        self.timeout_clock.on_busy(now.mono);
         let journals = self.partitions.iter_mut().flatten().filter_map(Partition::journal_mut);
         journals.for_each(|journal| journal.group_mut().node_is_busy(node));
     }
 
-    /// Waits for all reachable nodes, because this node is busy and their messages may be queued
-    /// behind the long work.
+    /// Extends the timeouts for all reachable nodes, because this node is busy and their messages
+    /// may be queued behind the long-running work.
     pub fn this_node_busy(&mut self, now: Now) {
-        self.patience.busy(now.mono);
-        let nodes = self.neighbours.lives.keys().copied();
-        let reachable: Vec<NodeId> = nodes.filter(|node| !self.neighbours.is_away(*node)).collect();
+        self.timeout_clock.on_busy(now.mono);
+        let nodes = self.liveness.incarnations.keys().copied();
+        let reachable: Vec<NodeId> =
+            nodes.filter(|node| !self.liveness.is_unavailable(*node)).collect();
         reachable.into_iter().for_each(|node| self.node_busy(node, now));
     }
 
@@ -176,27 +189,29 @@ impl<M: Machine> Bucket<M> {
         journals.for_each(|journal| journal.group_mut().disk_is_busy());
     }
 
-    /// A node that was suspected answers again.
+    /// Records that a suspected node is responding again.
     pub fn node_trusted(&mut self, node: NodeId) {
-        self.neighbours.suspected.remove(&node);
+        self.liveness.suspected.remove(&node);
         self.suspect_clients(node, false);
         self.leader_trusted(node);
     }
 
-    /// Clients of a node that does not answer are told nothing while others wait behind them.
+    /// Sets whether a node's blocked clients are skipped in favour of other waiters, because the
+    /// node is unresponsive.
     fn suspect_clients(&mut self, node: NodeId, suspected: bool) {
         for index in 0..self.partitions.len() {
             let Some(partition) = &mut self.partitions[index] else { continue };
-            partition.clients_suspected(node, suspected);
-            if partition.is_awaited() {
-                self.touch(PartitionId(index as u16));
+            partition.set_waiters_suspected(node, suspected);
+            if partition.has_ready_waiters() {
+                self.mark_dirty(PartitionId(index as u16));
             }
         }
     }
 }
 
-/// Whether a replica of a partition may still be there, by what its node said last.
-pub(super) fn may_live(
+/// Returns whether a replica may still exist, according to the last generation that its node
+/// announced.
+pub(super) fn is_current_generation(
     generations: &BTreeMap<(PartitionId, NodeId), u32>,
     partition: PartitionId,
     id: ReplicaId,
@@ -205,8 +220,8 @@ pub(super) fn may_live(
     known.is_none_or(|generation| id.generation() >= *generation)
 }
 
-/// Whether the replica of a partition here is one of those without which nothing is decided.
-fn votes<M: Machine>(partition: &Partition<M>) -> bool {
-    let group = partition.journal().map(Journal::group);
+/// Returns whether the local replica is a raft voter. An in-memory partition always counts as one.
+fn is_voter<M: StateMachine>(partition: &Partition<M>) -> bool {
+    let group = partition.journal().map(ProposalPipeline::group);
     group.is_none_or(|group| group.members().votes(group.id()))
 }

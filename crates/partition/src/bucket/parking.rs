@@ -1,56 +1,58 @@
-//! Batches that wait: where they are kept, and what fills the holes in their replies.
+//! Parked batches: storage for batches that wait for the log or a lock, and delivery of their
+//! missing replies.
 
 use super::{Bucket, Outbox};
-use crate::journal::OpWaiter;
+use crate::proposals::OpWaiter;
 use quorate_base::ids::PartitionId;
-use quorate_base::rules::{Rule, kept};
-use quorate_batch::machine::{Machine, too_long};
+use quorate_base::rules::{Rule, enabled};
+use quorate_batch::machine::{StateMachine, too_long};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
 use quorate_store::tables::Access;
 use quorate_txn::protocol::Ticket;
 
-/// Names a batch that waits: its place among those that do, and how often that place was used.
+/// A handle to a parked batch: a slot index and the generation of that slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Parked {
-    /// The place: small, and used again.
+    /// The slot index. Indexes are small and are reused.
     pub place: u32,
     generation: u32,
 }
 
 impl Parked {
-    /// Names no batch.
+    /// A handle that refers to no batch.
     pub(super) const NONE: Parked = Parked { place: u32::MAX, generation: 0 };
 }
 
-/// A batch that waits.
+/// A batch that is waiting for some of its replies.
 #[derive(Debug)]
 pub(super) struct ParkedBatch {
     pub(super) batch: Batch,
-    /// Replies written so far; a hole is empty here.
+    /// The replies that were available immediately. A waiting operation has an empty reply here.
     replies: Replies,
-    /// Late replies, and where each operation's lies in them.
+    /// The concatenated replies that arrived later. `places` gives each operation's byte range in
+    /// this buffer.
     late: Vec<u8>,
     places: Vec<(u32, u32)>,
     holes: usize,
 }
 
 impl ParkedBatch {
-    /// A batch of which so many operations have no reply yet.
+    /// Creates a parked batch in which `holes` operations have no reply yet.
     pub(super) fn new(batch: Batch, replies: Replies, holes: usize) -> ParkedBatch {
-        let places = vec![PROMPT; replies.len()];
+        let places = vec![NO_LATE_REPLY; replies.len()];
         ParkedBatch { batch, replies, late: Vec::new(), places, holes }
     }
 }
 
-/// In [`ParkedBatch::places`]: the operation has no late reply.
-const PROMPT: (u32, u32) = (u32::MAX, u32::MAX);
+/// The value in [`ParkedBatch::places`] for an operation without a late reply.
+const NO_LATE_REPLY: (u32, u32) = (u32::MAX, u32::MAX);
 
-/// Late replies of one batch stop growing past this, should they be longer than was foreseen: the
-/// offsets of their ends would not do any more.
+/// The hard limit in bytes on a batch's late replies, in case they exceed their estimates. It keeps
+/// the reply offsets from overflowing.
 const LATE_BYTES_MAX: usize = 1 << 31;
 
-/// The batches that wait, in places that are used again.
+/// A slab of parked batches with reusable slots.
 #[derive(Debug, Default)]
 pub(super) struct Parking {
     places: Vec<(u32, Option<ParkedBatch>)>,
@@ -58,7 +60,7 @@ pub(super) struct Parking {
 }
 
 impl Parking {
-    /// The name that the next batch will have.
+    /// Returns the handle that the next parked batch will get.
     pub(super) fn next(&self) -> Parked {
         match self.free.last() {
             Some(&place) => Parked { place, generation: self.places[place as usize].0 },
@@ -92,7 +94,7 @@ impl Parking {
     }
 }
 
-impl<M: Machine> Bucket<M> {
+impl<M: StateMachine> Bucket<M> {
     /// Returns the batch of the operation that waits for a lock with this ticket.
     pub fn batch_of(&self, ticket: Ticket) -> Option<Parked> {
         self.tickets.get(&ticket).map(|(waiter, ..)| waiter.parked)
@@ -118,15 +120,15 @@ impl<M: Machine> Bucket<M> {
         if let Some(partition) = self.partition_mut(id) {
             partition.cancel(ticket, &mut out.effects);
         }
-        self.turn_away(waiter, out);
+        self.redirect_in_order(waiter, out);
     }
 
-    /// Gives a waiting operation its reply. With an empty one it keeps what it has: a script is answered before
-    /// its effects are applied.
+    /// Delivers the reply of a waiting operation. If `reply` is empty, the operation keeps its
+    /// existing reply, because a script computes its reply before its effects are applied.
     pub(super) fn fill(&mut self, waiter: OpWaiter, reply: &[u8], out: &mut Outbox) {
         let Some(waiting) = self.parking.get_mut(waiter.parked) else { return };
         let Some(place) = waiting.places.get_mut(waiter.index as usize) else { return };
-        if *place != PROMPT {
+        if *place != NO_LATE_REPLY {
             return;
         }
         if reply.is_empty() {
@@ -144,7 +146,8 @@ impl<M: Machine> Bucket<M> {
         self.close(waiter.parked, out);
     }
 
-    /// One hole less: a batch without holes is complete.
+    /// Counts one waiting operation as finished. After the last one, assembles the replies and
+    /// completes the batch.
     fn close(&mut self, parked: Parked, out: &mut Outbox) {
         let Some(waiting) = self.parking.get_mut(parked) else { return };
         waiting.holes -= 1;
@@ -157,66 +160,68 @@ impl<M: Machine> Bucket<M> {
         whole.bytes.reserve(replies.bytes.len() + late.len());
         for (index, place) in places.into_iter().enumerate() {
             match place {
-                PROMPT => whole.push(replies.get(index)),
+                NO_LATE_REPLY => whole.push(replies.get(index)),
                 (start, end) => whole.push(&late[start as usize..end as usize]),
             }
         }
         replies.not_leader.sort_unstable();
-        replies.left.sort_unstable();
-        (whole.not_leader, whole.left) = (replies.not_leader, replies.left);
+        replies.deferred.sort_unstable();
+        (whole.not_leader, whole.deferred) = (replies.not_leader, replies.deferred);
         out.completed.push((parked, batch, whole));
     }
 
-    /// Has a waiting operation asked of another node, and with it those of its batch that come
-    /// after it and wait for contended keys of the same partition: executed before it is asked
-    /// again, they would overtake it.
-    pub(super) fn turn_away(&mut self, waiter: OpWaiter, out: &mut Outbox) {
+    /// Returns a waiting operation unexecuted, to be retried at the leader. Later operations of its
+    /// batch that wait for locks in the same partition are returned too, because they would
+    /// otherwise overtake the retry.
+    pub(super) fn redirect_in_order(&mut self, waiter: OpWaiter, out: &mut Outbox) {
         let Some(waiting) = self.parking.get_mut(waiter.parked) else { return };
         let partition = waiting.batch.head(waiter.index as usize).partition;
-        // Most wait alone, and all that wait are many when a leader goes.
+        // Avoid scanning all tickets in the common case of a single waiter. There can be many
+        // tickets when leadership is lost.
         if waiting.holes == 1 {
-            return self.give_back(waiter, out);
+            return self.redirect_one(waiter, out);
         }
         let follows = |later: &OpWaiter, at: PartitionId| {
             later.parked == waiter.parked
                 && later.index > waiter.index
                 && at == partition
-                && kept(Rule::TurnedAwayInOrder)
+                && enabled(Rule::RejectionsKeepOrder)
         };
         let late = self.tickets.iter().filter(|(_, (later, at, _))| follows(later, *at));
         let late: Vec<(Ticket, OpWaiter)> =
             late.map(|(ticket, (later, ..))| (*ticket, *later)).collect();
-        self.give_back(waiter, out);
+        self.redirect_one(waiter, out);
         for (ticket, later) in late {
             self.tickets.remove(&ticket);
             if let Some(Some(partition)) = self.partitions.get_mut(partition.index()) {
                 partition.cancel(ticket, &mut out.effects);
             }
-            self.give_back(later, out);
+            self.redirect_one(later, out);
         }
     }
 
-    /// Has one waiting operation asked of another node.
-    fn give_back(&mut self, waiter: OpWaiter, out: &mut Outbox) {
+    /// Returns one waiting operation unexecuted, to be retried at the leader.
+    fn redirect_one(&mut self, waiter: OpWaiter, out: &mut Outbox) {
         let Some(waiting) = self.parking.get_mut(waiter.parked) else { return };
         waiting.replies.not_leader.push(waiter.index);
         self.close(waiter.parked, out);
     }
 
-    /// Leaves a waiting operation that reads, to be asked for again.
-    pub(super) fn leave(&mut self, waiter: OpWaiter, out: &mut Outbox) {
+    /// Marks a waiting read as skipped, so that the Session retries it. Fails the read instead if
+    /// its batch later writes to the same partition.
+    pub(super) fn skip_read(&mut self, waiter: OpWaiter, out: &mut Outbox) {
         let Some(waiting) = self.parking.get_mut(waiter.parked) else { return };
         let index = waiter.index as usize;
         let head = waiting.batch.head(index);
-        // Asked again it would see what its client wrote after it.
+        // A retried read would see the client's later writes.
         let is_followed =
             (index + 1..waiting.replies.len()).map(|later| waiting.batch.head(later)).any(
                 |later| later.partition == head.partition && M::access(later.code) == Access::Write,
             );
         if is_followed {
-            return self.refuse(waiter, &Refusal::Crowded, out);
+            return self.refuse(waiter, &Refusal::ReplyBudgetExceeded, out);
         }
-        waiting.replies.left.push(waiter.index);
+        waiting.replies.deferred.push(waiter.index);
         self.close(waiter.parked, out);
     }
 

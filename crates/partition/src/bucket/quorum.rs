@@ -1,62 +1,69 @@
-//! Operations on eventual tables that several copies answer for.
+//! Quorum reads and writes on eventual tables.
 //!
-//! A write is made at one copy, and its client is answered once so many copies have it. Before a read, so
-//! many copies are asked for what they hold, and the one here takes what it lacks: so a read also repairs.
+//! A write is applied at one replica, and its client gets a reply once a write quorum has it.
+//! Before a read, the local replica fetches the key's records from a read quorum and merges them. A
+//! read therefore also repairs the local replica.
 
 use super::Bucket;
 use quorate_base::ids::{PartitionId, TABLES, TableIndex};
-use quorate_batch::machine::{Machine, Quorum};
-use quorate_batch::{Batch, Part, Replies};
-use quorate_store::eventual::progress::{CopyAddress, CopyEnvelope};
+use quorate_batch::machine::{Quorum, StateMachine};
+use quorate_batch::{Batch, OpResult, Replies};
+use quorate_store::eventual::progress::{ReplicaAddress, ReplicationEnvelope};
 
-/// What the copies of a key are asked on behalf of one operation.
+/// A quorum read or write of one key, on behalf of one operation.
 #[derive(Debug)]
-pub struct Consulted {
-    /// The operation's place in its batch.
+pub struct QuorumRequest {
+    /// The operation's index in its batch.
     pub index: usize,
-    /// The copy here.
+    /// The local replica.
     pub own: PartitionId,
-    /// The address of the copy here.
-    pub address: CopyAddress,
-    /// Whether a pending flush or the replay of the log may be about to change that address.
+    /// The address of the local replica.
+    pub address: ReplicaAddress,
+    /// Whether a pending flush or log replay may be about to change `address`.
     pub may_be_flushed: bool,
-    /// The other copies, with their last learned addresses.
-    pub others: Vec<(PartitionId, CopyAddress)>,
-    /// How many of these have to answer.
+    /// The remote replicas, with their last known addresses.
+    pub others: Vec<(PartitionId, ReplicaAddress)>,
+    /// The number of remote replicas that must reply.
     pub needed: usize,
-    /// What the copy here holds of the key.
+    /// The local replica's record of the key.
     pub held: HeldRecord,
 }
 
-/// What a copy holds of a key.
+/// One replica's record of a key.
 #[derive(Clone, Debug)]
 pub struct HeldRecord {
     /// The table.
     pub table: TableIndex,
     /// The key.
     pub key: Vec<u8>,
-    /// Its record.
+    /// The encoded record.
     pub record: Vec<u8>,
 }
 
-/// When the other copies are consulted.
+/// The point in an operation at which the remote replicas are contacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moment {
-    /// Before an operation that looks at its keys.
+pub enum QuorumPhase {
+    /// Before the operation, for a quorum read.
     Before,
-    /// After one that has written them.
+    /// After the operation, for a quorum write.
     After,
 }
 
-impl<M: Machine> Bucket<M> {
-    /// How many copies answer for operations on each table, if they do not say so themselves.
+impl<M: StateMachine> Bucket<M> {
+    /// Sets the default read and write quorums of each table. An operation may override them.
     pub fn set_quorums(&mut self, quorums: [Quorum; TABLES]) {
         self.copies.quorums = quorums;
     }
 
-    /// Whom to consult on behalf of a batch. Nobody is as a rule.
-    pub fn consulted(&self, batch: &Batch, replies: &Replies, moment: Moment) -> Vec<Consulted> {
-        if !self.has_copies() {
+    /// Returns the quorum requests that a batch needs before or after its execution. Usually there
+    /// are none.
+    pub fn quorum_requests(
+        &self,
+        batch: &Batch,
+        replies: &Replies,
+        moment: QuorumPhase,
+    ) -> Vec<QuorumRequest> {
+        if !self.has_eventual_replicas() {
             return Vec::new();
         }
         let mut consulted = Vec::new();
@@ -64,16 +71,16 @@ impl<M: Machine> Bucket<M> {
             let usual = self.copies.quorums[op.head.table.index()];
             let Quorum { read, write } = M::quorum(&op, usual);
             let copies = match moment {
-                Moment::Before => read,
-                Moment::After if is_done(replies, index) => write,
-                Moment::After => continue,
+                QuorumPhase::Before => read,
+                QuorumPhase::After if is_done(replies, index) => write,
+                QuorumPhase::After => continue,
             };
             let needed = usize::from(copies).saturating_sub(1);
             if needed == 0 {
                 continue;
             }
-            let own = self.answers_for(op.head.partition);
-            // Copies ask each other under the numbers of their own.
+            let own = self.local_replica_for(op.head.partition);
+            // Requests between replicas use the replica's own partition ID, and need no quorum.
             let Some(others) = self.copies.others.get(&own).filter(|_| own != op.head.partition)
             else {
                 continue;
@@ -85,13 +92,13 @@ impl<M: Machine> Bucket<M> {
             let may_be_flushed = !self.is_up_to_date(own);
             M::keys(&op, &mut |table, key| {
                 let record = match moment {
-                    Moment::Before => tables.content(tables.key(table, key)).to_vec(),
-                    Moment::After => tables.record_to_send(table, key).into_owned(),
+                    QuorumPhase::Before => tables.content(tables.key(table, key)).to_vec(),
+                    QuorumPhase::After => tables.record_to_send(table, key).into_owned(),
                 };
                 let held = HeldRecord { table, key: key.to_vec(), record };
                 let others =
                     others.iter().map(|to| (*to, self.copies.address((own, *to)))).collect();
-                consulted.push(Consulted {
+                consulted.push(QuorumRequest {
                     index,
                     own,
                     address,
@@ -105,27 +112,28 @@ impl<M: Machine> Bucket<M> {
         consulted
     }
 
-    /// Prepares the retry of a write that a remote copy rejected because its address is now `address`.
+    /// Prepares the retry of a write that a remote replica rejected because its address is now
+    /// `address`.
     ///
-    /// Returns the new envelope and the key's current record: a flush may have deleted the earlier record.
-    /// Returns `None` while the local copy has a pending transaction.
+    /// Returns the new envelope and the key's current record: a flush may have deleted the earlier
+    /// record. Returns `None` while the local replica has a pending transaction.
     pub fn readdress(
         &mut self,
         between: (PartitionId, PartitionId),
-        address: CopyAddress,
+        address: ReplicaAddress,
         (table, key): (TableIndex, &[u8]),
-    ) -> Option<(CopyEnvelope, Vec<u8>)> {
+    ) -> Option<(ReplicationEnvelope, Vec<u8>)> {
         if !self.learn_address(between, address) {
             return None;
         }
         let tables = self.partition(between.0)?.replica().tables();
-        let envelope = CopyEnvelope { from: tables.eventual()?.replica, to: address };
+        let envelope = ReplicationEnvelope { from: tables.eventual()?.replica, to: address };
         Some((envelope, tables.record_to_send(table, key).into_owned()))
     }
 }
 
-/// Whether an operation was carried out: what was refused need not be told.
+/// Returns whether an operation succeeded. A rejected write need not be replicated.
 fn is_done(replies: &Replies, index: usize) -> bool {
     index < replies.len()
-        && matches!(replies.part(index), Part::Answered([first, ..]) if *first != b'-')
+        && matches!(replies.result(index), OpResult::Answered([first, ..]) if *first != b'-')
 }

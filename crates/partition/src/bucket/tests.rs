@@ -1,13 +1,13 @@
 use super::*;
 use crate::replica::Replica;
 use quorate_base::ids::{Age, Millis, TableIndex, TxnId};
-use quorate_batch::Part;
+use quorate_batch::OpResult;
 use quorate_batch::{OpCode, OpHead};
 use quorate_commands::Redis;
-use quorate_consensus::{Group, Recovered, Setup};
+use quorate_consensus::{Group, GroupConfig, Recovered};
 use quorate_txn::lock_queue::{self, LockQueue};
 use quorate_txn::protocol::{
-    Decide, Granule, Lock, Mode, Prepare, Prepared, Share, ToCoordinator, Verdict, Watched,
+    Decide, Decision, Lock, LockKey, Mode, Prepare, Prepared, ToCoordinator, TxnPart, Watched,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng, SeedableRng};
@@ -66,7 +66,7 @@ fn held(bucket: &Bucket<Redis>) -> usize {
 }
 
 #[test]
-fn what_nobody_asks_for_expires_a_bounded_number_at_a_time() {
+fn active_expiry_removes_a_bounded_number_of_keys_per_tick() {
     const KEYS: usize = 100_000;
     let (mut bucket, hasher) = bucket();
     for number in 0..KEYS {
@@ -94,7 +94,7 @@ fn what_nobody_asks_for_expires_a_bounded_number_at_a_time() {
 }
 
 #[test]
-fn what_is_met_late_is_counted_once() {
+fn key_expired_on_access_is_counted_once() {
     let (mut bucket, hasher) = bucket();
     run(&mut bucket, hasher, SET, &["key", "value", "PX", "10"], 5);
     run(&mut bucket, hasher, GET, &["key"], 20);
@@ -106,9 +106,9 @@ fn what_is_met_late_is_counted_once() {
     assert_eq!((held(&bucket), bucket.counts().expired), (1, 2));
 }
 
-/// A Bucket with one partition, in memory or with a log of its own, and its lock manager; what it
-/// sends and syncs arrives when the rng say so.
-struct Alone {
+/// A test harness with one partition, in memory or with a single-replica log, and its lock manager.
+/// A random generator decides when grants and syncs complete.
+struct SingleNodeBucket {
     bucket: Bucket<Redis>,
     hasher: KeyHasher,
     locks: LockQueue,
@@ -120,25 +120,25 @@ struct Alone {
     coordinators: Vec<ToCoordinator>,
 }
 
-const ALONE: PartitionId = PartitionId(0);
+const PARTITION: PartitionId = PartitionId(0);
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
-impl Alone {
-    fn new(seed: u64, logged: bool) -> Alone {
+impl SingleNodeBucket {
+    fn new(seed: u64, logged: bool) -> SingleNodeBucket {
         let hasher = KeyHasher::new(7);
         let (node, life) = (NodeId(1), Incarnation(1));
-        let owned: &[PartitionId] = if logged { &[] } else { &[ALONE] };
+        let owned: &[PartitionId] = if logged { &[] } else { &[PARTITION] };
         let mut bucket =
             Bucket::new(node, life, Topology::of_leaders([node]), owned, hasher, 0, 60_000);
         if logged {
             let own = ReplicaId::new(node, 1);
-            let setup = Setup::new(own, [own].into(), 7);
+            let setup = GroupConfig::new(own, [own].into(), 7);
             let group = Group::new(&setup, Recovered::default(), 0).unwrap();
-            let replica = Replica::new(ALONE, hasher);
-            bucket.place(Partition::replicated(ALONE, node, life, replica, group));
+            let replica = Replica::new(PARTITION, hasher);
+            bucket.place(Partition::replicated(PARTITION, node, life, replica, group));
             bucket.form(at(0));
         }
-        let mut alone = Alone {
+        let mut harness = SingleNodeBucket {
             bucket,
             hasher,
             locks: LockQueue::new(),
@@ -149,35 +149,35 @@ impl Alone {
             answered: Vec::new(),
             coordinators: Vec::new(),
         };
-        while !alone.bucket.partitions().all(Partition::is_led_here) {
-            alone.mono += 25;
-            alone.bucket.beat(at(alone.mono));
-            alone.turn();
-            while alone.sync() {
-                alone.turn();
+        while !harness.bucket.partitions().all(Partition::is_led_here) {
+            harness.mono += 25;
+            harness.bucket.tick_raft(at(harness.mono));
+            harness.flush();
+            while harness.sync() {
+                harness.flush();
             }
         }
-        alone
+        harness
     }
 
-    fn roll(&mut self, sides: usize) -> usize {
+    fn random_below(&mut self, sides: usize) -> usize {
         (self.rng.next_u32() as usize) % sides
     }
 
     fn op(&self, batch: &mut Batch, code: OpCode, words: &[&str]) {
         let hash = self.hasher.hash(words[0].as_bytes());
         let table = TableIndex::default();
-        let head = OpHead { code, partition: ALONE, table, resp3: false, hash };
+        let head = OpHead { code, partition: PARTITION, table, resp3: false, hash };
         batch.push(head, words.iter().map(|word| word.as_bytes()));
     }
 
-    /// Some operations, over some keys each.
+    /// Generates a random batch of operations on one or two keys each.
     fn pipeline(&mut self) -> Batch {
         let mut batch = Batch::new();
-        for number in 0..2 + self.roll(6) {
-            let (one, other) = (KEYS[self.roll(3)], KEYS[self.roll(3)]);
+        for number in 0..2 + self.random_below(6) {
+            let (one, other) = (KEYS[self.random_below(3)], KEYS[self.random_below(3)]);
             let value = number.to_string();
-            match self.roll(5) {
+            match self.random_below(5) {
                 0 => self.op(&mut batch, SET, &[one, &value]),
                 1 => self.op(&mut batch, MSET, &[one, &value, other, &value]),
                 2 => self.op(&mut batch, UNLINK, &[one]),
@@ -210,7 +210,7 @@ impl Alone {
         }));
     }
 
-    fn turn(&mut self) {
+    fn flush(&mut self) {
         let mut out = Outbox::default();
         self.bucket.flush(at(self.mono), &mut out);
         self.take(out);
@@ -218,14 +218,14 @@ impl Alone {
 
     fn sync(&mut self) -> bool {
         let Some(persist) = self.unsynced.pop_front() else { return false };
-        self.bucket.persisted(ALONE, persist.number);
+        self.bucket.persisted(PARTITION, persist.number);
         true
     }
 
     fn grant(&mut self) -> bool {
         let Some(ticket) = self.grants.pop_front() else { return false };
         let mut out = Outbox::default();
-        self.bucket.granted(ALONE, ticket, at(self.mono), &mut out);
+        self.bucket.granted(PARTITION, ticket, at(self.mono), &mut out);
         self.take(out);
         true
     }
@@ -239,109 +239,110 @@ impl Alone {
         self.take(out);
     }
 
-    fn tell(&mut self, message: ToPartition) {
+    fn deliver(&mut self, message: ToPartition) {
         let mut out = Outbox::default();
-        self.bucket.handle(ALONE, message, at(self.mono), &mut out);
+        self.bucket.handle(PARTITION, message, at(self.mono), &mut out);
         self.take(out);
     }
 
-    /// Another node's transaction locks a key.
+    /// Locks a random key on behalf of another node's transaction.
     fn lock(&mut self, sequence: u64) -> TxnId {
         let txn = TxnId { node: NodeId(2), incarnation: Incarnation(1), sequence, attempt: 0 };
-        let key = KEYS[self.roll(3)].as_bytes().to_vec();
-        let access = if self.roll(2) == 0 { Access::Read } else { Access::Write };
-        let claim = Claim { granule: Granule::Key(TableIndex::default(), key), access };
-        let share = Share { batch: Batch::new(), claims: vec![claim], watched: Vec::new() };
+        let key = KEYS[self.random_below(3)].as_bytes().to_vec();
+        let access = if self.random_below(2) == 0 { Access::Read } else { Access::Write };
+        let claim = LockRequest { key: LockKey::Key(TableIndex::default(), key), access };
+        let part = TxnPart { batch: Batch::new(), locks: vec![claim], watched: Vec::new() };
         let age = Age { time: 0, node: NodeId(2), tie: sequence };
-        let lock = Lock { txn, age, mode: Mode::Gather, share, done_below: 0, pinned: None };
-        self.tell(ToPartition::Lock(Box::new(lock)));
+        let lock =
+            Lock { txn, age, mode: Mode::ReadModifyWrite, part, done_below: 0, pinned: None };
+        self.deliver(ToPartition::Lock(Box::new(lock)));
         txn
     }
 
     fn unlock(&mut self, txn: TxnId) {
-        let decide = Decide { txn, verdict: Verdict::Abort, primary: ALONE, deciding: false };
-        self.tell(ToPartition::Decide(decide));
+        let decide = Decide { txn, decision: Decision::Abort, primary: PARTITION, deciding: false };
+        self.deliver(ToPartition::Decide(decide));
     }
 }
 
-/// A connection's operations take effect in the order it sent them, though some of them wait for
-/// keys and some do not, and though what waited is granted turns apart.
+/// A connection's operations take effect in the order sent, even if only some of them wait for
+/// locks and their grants arrive in different ready cycles.
 #[test]
-fn a_batch_takes_effect_in_its_order_whatever_waits() {
+fn batch_order_is_preserved_across_lock_waits() {
     for (seed, logged) in (0..4_000).map(|seed| (seed / 2, seed % 2 == 0)) {
-        let mut alone = Alone::new(seed, logged);
-        let batch = alone.pipeline();
-        let mut model = Alone::new(seed, false);
+        let mut harness = SingleNodeBucket::new(seed, logged);
+        let batch = harness.pipeline();
+        let mut model = SingleNodeBucket::new(seed, false);
         model.execute(batch.clone());
         let expected: Vec<Vec<u8>> =
             (0..batch.len()).map(|index| model.answered[0].1.get(index).to_vec()).collect();
 
-        let mut held: Vec<TxnId> = (0..1 + seed % 3).map(|number| alone.lock(number)).collect();
-        alone.execute(batch.clone());
-        while alone.answered.is_empty() {
-            match alone.roll(6) {
+        let mut held: Vec<TxnId> = (0..1 + seed % 3).map(|number| harness.lock(number)).collect();
+        harness.execute(batch.clone());
+        while harness.answered.is_empty() {
+            match harness.random_below(6) {
                 0 if !held.is_empty() => {
-                    let one = alone.roll(held.len());
+                    let one = harness.random_below(held.len());
                     let txn = held.swap_remove(one);
-                    alone.unlock(txn);
+                    harness.unlock(txn);
                 }
-                1 => drop(alone.sync()),
-                2 => alone.turn(),
-                _ => drop(alone.grant()),
+                1 => drop(harness.sync()),
+                2 => harness.flush(),
+                _ => drop(harness.grant()),
             }
         }
-        let (_, replies) = &alone.answered[0];
+        let (_, replies) = &harness.answered[0];
         let replies: Vec<Vec<u8>> =
             (0..batch.len()).map(|index| replies.get(index).to_vec()).collect();
         assert_eq!(replies, expected, "seed {seed}, logged {logged}: {batch:?}");
     }
 }
 
-/// A transaction's watched keys are looked at before it is logged, and its operations run as of that
-/// moment: a vote in the log cannot be taken back.
+/// Watched keys are checked before the prepare is logged, and the operations run at the timestamp
+/// of that check, because a logged vote cannot be revoked.
 #[test]
 fn a_watched_key_that_expires_while_its_transaction_is_logged_is_still_seen() {
-    // A key that expires sooner makes the transaction lock its keys first.
+    // With a shorter time to live, the transaction would have to lock its keys first.
     const LIFE: u64 = 9_000;
     for (late, logged) in [(0, true), (LIFE, true), (LIFE + 50, true), (LIFE, false), (0, false)] {
-        let mut alone = Alone::new(1, logged);
+        let mut harness = SingleNodeBucket::new(1, logged);
         for (code, words) in [(SET, &["a", "1", "PX", "9000"][..]), (WATCH, &["a"])] {
             let mut batch = Batch::new();
-            alone.op(&mut batch, code, words);
-            alone.execute(batch);
-            while alone.answered.len() < 1 + usize::from(code == WATCH) {
-                alone.turn();
-                alone.sync();
+            harness.op(&mut batch, code, words);
+            harness.execute(batch);
+            while harness.answered.len() < 1 + usize::from(code == WATCH) {
+                harness.flush();
+                harness.sync();
             }
         }
-        let versions = quorate_commands::transaction::read_versions(alone.answered[1].1.get(0));
+        let versions = quorate_commands::transaction::read_versions(harness.answered[1].1.get(0));
         let table = TableIndex::default();
         let watched = vec![Watched { table, key: b"a".to_vec(), version: versions.unwrap()[0] }];
         let mut batch = Batch::new();
-        alone.op(&mut batch, SET, &["a", "x", "GET"]);
+        harness.op(&mut batch, SET, &["a", "x", "GET"]);
         let txn = TxnId { node: NodeId(2), incarnation: Incarnation(1), sequence: 1, attempt: 0 };
-        alone.tell(ToPartition::Prepare(Box::new(Prepare {
+        harness.deliver(ToPartition::Prepare(Box::new(Prepare {
             txn,
             age: Age { time: 0, node: NodeId(2), tie: 1 },
             primary: PartitionId(1),
-            primary_life: Incarnation(1),
-            participants: [ALONE, PartitionId(1)].into_iter().collect(),
+            primary_incarnation: Incarnation(1),
+            participants: [PARTITION, PartitionId(1)].into_iter().collect(),
             voters: 2,
             checked: None,
             synced: false,
             term: None,
-            work: Prepared::Share(Share { batch, claims: Vec::new(), watched }),
+            work: Prepared::Share(TxnPart { batch, locks: Vec::new(), watched }),
             done_below: 0,
             is_direct: false,
-            is_bundle: false,
+            is_group: false,
         })));
-        alone.mono += late;
+        harness.mono += late;
         for _ in 0..4 {
-            alone.turn();
-            alone.sync();
+            harness.flush();
+            harness.sync();
         }
-        let [ToCoordinator::Voted { vote: Some(replies), .. }] = &alone.coordinators[..] else {
-            panic!("{:?}", alone.coordinators);
+        let [ToCoordinator::Voted { vote: Some(replies), .. }] = &harness.coordinators[..] else {
+            panic!("{:?}", harness.coordinators);
         };
         assert_eq!(replies.get(0), b"$1\r\n1\r\n", "{late} ms late, logged {logged}");
     }
@@ -351,8 +352,8 @@ const IMAGE: OpCode = OpCode(93);
 const BACKUP: OpCode = OpCode(94);
 const RELEASE: OpCode = OpCode(95);
 
-/// The reply of an operation without a key to each partition, at a moment.
-fn ask_all(bucket: &mut Bucket<Redis>, code: OpCode, words: &[&str], now: u64) -> [String; 2] {
+/// Runs a keyless operation on both partitions at time `now`, and returns their replies.
+fn run_on_all(bucket: &mut Bucket<Redis>, code: OpCode, words: &[&str], now: u64) -> [String; 2] {
     [0, 1].map(|partition| {
         let partition = PartitionId(partition);
         let head = OpHead { code, partition, table: TableIndex::default(), resp3: false, hash: 0 };
@@ -365,20 +366,20 @@ fn ask_all(bucket: &mut Bucket<Redis>, code: OpCode, words: &[&str], now: u64) -
     })
 }
 
-/// A backup of both partitions: the token of each.
+/// Starts a backup of both partitions and returns their tokens.
 fn begin_backup(bucket: &mut Bucket<Redis>, name: &str, now: u64) -> [String; 2] {
-    ask_all(bucket, BACKUP, &["backup", name], now).map(|reply| {
+    run_on_all(bucket, BACKUP, &["backup", name], now).map(|reply| {
         let token = reply.split("\r\n").nth(3).unwrap_or_default();
         assert_eq!(token.len(), 16, "{reply}");
         token.to_owned()
     })
 }
 
-/// Whether both partitions still have the copies.
-fn has_copies(bucket: &mut Bucket<Redis>, tokens: &[String; 2], now: u64) -> bool {
+/// Returns whether both partitions still have their backups.
+fn has_backups(bucket: &mut Bucket<Redis>, tokens: &[String; 2], now: u64) -> bool {
     let have = [0, 1].map(|index| {
         let words = ["image", &index.to_string(), &tokens[index], "0"];
-        ask_all(bucket, IMAGE, &words, now)[index].starts_with('$')
+        run_on_all(bucket, IMAGE, &words, now)[index].starts_with('$')
     });
     assert_eq!(have[0], have[1]);
     have[0]
@@ -387,8 +388,8 @@ fn has_copies(bucket: &mut Bucket<Redis>, tokens: &[String; 2], now: u64) -> boo
 const NAMES: [&str; 2] = ["00000000000000a1", "00000000000000a2"];
 
 #[test]
-fn a_backup_that_nobody_pulls_is_given_up() {
-    use crate::backups::BACKUP_PATIENCE_MS;
+fn idle_backup_is_abandoned() {
+    use crate::backups::BACKUP_IDLE_TIMEOUT_MS;
 
     let (mut bucket, hasher) = bucket();
     for number in 0..100 {
@@ -397,26 +398,26 @@ fn a_backup_that_nobody_pulls_is_given_up() {
     let mut out = Outbox::default();
     let tokens = begin_backup(&mut bucket, NAMES[0], 5);
     bucket.tick(at(10), &mut out);
-    bucket.tick(at(5 + BACKUP_PATIENCE_MS), &mut out);
-    assert!(has_copies(&mut bucket, &tokens, 5), "not long enough");
-    bucket.tick(at(6 + BACKUP_PATIENCE_MS), &mut out);
-    bucket.tick(at(9 + BACKUP_PATIENCE_MS), &mut out);
-    let others = ask_all(&mut bucket, BACKUP, &["backup", NAMES[1]], 5);
+    bucket.tick(at(5 + BACKUP_IDLE_TIMEOUT_MS), &mut out);
+    assert!(has_backups(&mut bucket, &tokens, 5), "not long enough");
+    bucket.tick(at(6 + BACKUP_IDLE_TIMEOUT_MS), &mut out);
+    bucket.tick(at(9 + BACKUP_IDLE_TIMEOUT_MS), &mut out);
+    let others = run_on_all(&mut bucket, BACKUP, &["backup", NAMES[1]], 5);
     assert!(others[0].starts_with("-TRYAGAIN another backup"), "{others:?}");
-    bucket.tick(at(6 + 2 * BACKUP_PATIENCE_MS), &mut out);
-    assert!(!has_copies(&mut bucket, &tokens, 5));
+    bucket.tick(at(6 + 2 * BACKUP_IDLE_TIMEOUT_MS), &mut out);
+    assert!(!has_backups(&mut bucket, &tokens, 5));
 
-    // The other one may begin now; and it ends at once when it is told to.
+    // The second backup can start now, and is dropped as soon as it is released.
     let tokens = begin_backup(&mut bucket, NAMES[1], 5);
-    assert!(has_copies(&mut bucket, &tokens, 5));
-    assert_eq!(ask_all(&mut bucket, RELEASE, &["release", NAMES[0]], 5)[0], "+OK\r\n");
-    assert!(has_copies(&mut bucket, &tokens, 5), "not that one");
-    assert_eq!(ask_all(&mut bucket, RELEASE, &["release", NAMES[1]], 5)[0], "+OK\r\n");
-    assert!(!has_copies(&mut bucket, &tokens, 5));
+    assert!(has_backups(&mut bucket, &tokens, 5));
+    assert_eq!(run_on_all(&mut bucket, RELEASE, &["release", NAMES[0]], 5)[0], "+OK\r\n");
+    assert!(has_backups(&mut bucket, &tokens, 5), "not that one");
+    assert_eq!(run_on_all(&mut bucket, RELEASE, &["release", NAMES[1]], 5)[0], "+OK\r\n");
+    assert!(!has_backups(&mut bucket, &tokens, 5));
 }
 
 #[test]
-fn a_backup_that_holds_too_much_is_given_up() {
+fn backup_over_its_memory_limit_is_abandoned() {
     const KEYS: usize = 5_000;
     let (mut bucket, hasher) = bucket();
     bucket.backup_bytes_max(KEYS * 50);
@@ -430,44 +431,45 @@ fn a_backup_that_holds_too_much_is_given_up() {
     let mut out = Outbox::default();
     let tokens = begin_backup(&mut bucket, NAMES[0], 5);
     bucket.tick(at(10), &mut out);
-    assert!(has_copies(&mut bucket, &tokens, 5));
+    assert!(has_backups(&mut bucket, &tokens, 5));
     set_all(&mut bucket, KEYS);
     bucket.tick(at(20), &mut out);
-    assert!(!has_copies(&mut bucket, &tokens, 5));
+    assert!(!has_backups(&mut bucket, &tokens, 5));
 }
 
-/// An operation and its words.
+/// An operation code and its arguments.
 type Line<'a> = (OpCode, &'a [&'a str]);
 
-impl Alone {
+impl SingleNodeBucket {
     fn run(&mut self, lines: &[Line<'_>]) -> (Batch, Replies) {
         let mut batch = Batch::new();
         lines.iter().for_each(|(code, words)| self.op(&mut batch, *code, words));
         self.answer(batch)
     }
 
-    /// Executes a batch and goes on until it is answered.
+    /// Executes a batch and drives the Bucket until the batch completes.
     fn answer(&mut self, batch: Batch) -> (Batch, Replies) {
         self.execute(batch);
-        self.settle(1);
+        self.run_until_answered(1);
         self.answered.remove(0)
     }
 
-    /// Goes on until so many batches are answered.
-    fn settle(&mut self, batches: usize) {
+    /// Drives the Bucket until this many batches have completed.
+    fn run_until_answered(&mut self, batches: usize) {
         while self.answered.len() < batches {
             let goes_on = [self.grant(), self.sync()].contains(&true);
-            self.turn();
+            self.flush();
             assert!(goes_on || self.answered.len() == batches || !self.unsynced.is_empty());
         }
     }
 
-    /// Asks again for what is left, until nothing is. Returns the parts of the replies.
+    /// Executes a batch and resubmits its skipped operations until none remain. Returns the replies
+    /// of each round.
     fn answer_all(&mut self, mut batch: Batch) -> Vec<Replies> {
         let mut parts = Vec::new();
         loop {
             let (asked, replies) = self.answer(batch);
-            let left = |index: &usize| replies.part(*index) == Part::Left;
+            let left = |index: &usize| replies.result(*index) == OpResult::Deferred;
             let mut rest = Batch::new();
             (0..asked.len()).filter(left).for_each(|index| rest.push_op(&asked.op(index)));
             parts.push(replies);
@@ -479,9 +481,9 @@ impl Alone {
     }
 }
 
-/// What a batch of operations that wait is answered with is as bounded as what is answered at once.
+/// Replies of operations that wait are subject to the same size limit as immediate replies.
 #[test]
-fn late_replies_of_a_batch_are_bounded_as_prompt_ones_are() {
+fn late_replies_have_the_same_limit_as_immediate_replies() {
     const READS: usize = 40;
     const BYTES: usize = 300 << 10;
     let long = "v".repeat(BYTES);
@@ -495,31 +497,38 @@ fn late_replies_of_a_batch_are_bounded_as_prompt_ones_are() {
         ("behind a lock", &[], GET, "b"),
     ];
     for (what, first, code, key) in cases {
-        let mut alone = Alone::new(1, true);
-        alone.run(&[(SET, &["a", "0"]), (SET, &["b", &long])]);
+        let mut harness = SingleNodeBucket::new(1, true);
+        harness.run(&[(SET, &["a", "0"]), (SET, &["b", &long])]);
         let txn = TxnId { node: NodeId(2), incarnation: Incarnation(1), sequence: 1, attempt: 0 };
         if what == "behind a lock" {
-            let granule = Granule::Key(TableIndex::default(), b"b".to_vec());
-            let claim = Claim { granule, access: Access::Write };
-            let share = Share { batch: Batch::new(), claims: vec![claim], watched: Vec::new() };
+            let granule = LockKey::Key(TableIndex::default(), b"b".to_vec());
+            let claim = LockRequest { key: granule, access: Access::Write };
+            let share = TxnPart { batch: Batch::new(), locks: vec![claim], watched: Vec::new() };
             let age = Age { time: 0, node: NodeId(2), tie: 1 };
-            let lock = Lock { txn, age, mode: Mode::Gather, share, done_below: 0, pinned: None };
-            alone.tell(ToPartition::Lock(Box::new(lock)));
+            let lock = Lock {
+                txn,
+                age,
+                mode: Mode::ReadModifyWrite,
+                part: share,
+                done_below: 0,
+                pinned: None,
+            };
+            harness.deliver(ToPartition::Lock(Box::new(lock)));
         }
         let mut batch = Batch::new();
-        first.iter().for_each(|(code, words)| alone.op(&mut batch, *code, words));
-        (0..READS).for_each(|_| alone.op(&mut batch, code, &[key]));
+        first.iter().for_each(|(code, words)| harness.op(&mut batch, *code, words));
+        (0..READS).for_each(|_| harness.op(&mut batch, code, &[key]));
         if what == "behind a lock" {
-            alone.execute(batch.clone());
-            alone.unlock(txn);
-            alone.settle(1);
-            let (_, replies) = alone.answered.remove(0);
+            harness.execute(batch.clone());
+            harness.unlock(txn);
+            harness.run_until_answered(1);
+            let (_, replies) = harness.answered.remove(0);
             let bytes = replies.bytes.len();
             assert!((BYTES..REPLY_BYTES_MAX + BYTES + 64).contains(&bytes), "{what}: {bytes}");
             continue;
         }
-        let parts = alone.answer_all(batch);
-        let answered: usize = parts.iter().map(|part| part.len() - part.left.len()).sum();
+        let parts = harness.answer_all(batch);
+        let answered: usize = parts.iter().map(|part| part.len() - part.deferred.len()).sum();
         assert_eq!(answered, first.len() + READS, "{what}");
         let longest = parts.iter().map(|part| part.bytes.len()).max().unwrap();
         assert!(longest < REPLY_BYTES_MAX + BYTES + 64, "{what}: {longest}");
@@ -528,28 +537,28 @@ fn late_replies_of_a_batch_are_bounded_as_prompt_ones_are() {
     }
 }
 
-/// Values may have grown between the moment at which a batch is admitted and that at which it is
-/// applied. Reads of many batches are left then, unless their client wrote after them.
+/// Values may grow between the admission and the application of a batch. Excess reads are then
+/// skipped for a retry, or rejected if their client wrote afterwards.
 #[test]
-fn replies_that_nobody_foresaw_are_bounded() {
+fn underestimated_replies_are_bounded() {
     const BATCHES: usize = 40;
     let offset = ((4 << 20) - 1).to_string();
-    let mut alone = Alone::new(1, true);
-    alone.run(&[(SET, &["a", "0"])]);
+    let mut harness = SingleNodeBucket::new(1, true);
+    harness.run(&[(SET, &["a", "0"])]);
     let mut grow = Batch::new();
-    alone.op(&mut grow, SETRANGE, &["a", &offset, "v"]);
-    alone.execute(grow);
+    harness.op(&mut grow, SETRANGE, &["a", &offset, "v"]);
+    harness.execute(grow);
     for number in 0..BATCHES {
         let mut batch = Batch::new();
-        alone.op(&mut batch, SET, &["b", "1"]);
-        alone.op(&mut batch, GET, &["a"]);
+        harness.op(&mut batch, SET, &["b", "1"]);
+        harness.op(&mut batch, GET, &["a"]);
         if number % 2 == 0 {
-            alone.op(&mut batch, SET, &["c", "1"]);
+            harness.op(&mut batch, SET, &["c", "1"]);
         }
-        alone.execute(batch);
+        harness.execute(batch);
     }
-    alone.settle(1 + BATCHES);
-    let answered = std::mem::take(&mut alone.answered);
+    harness.run_until_answered(1 + BATCHES);
+    let answered = std::mem::take(&mut harness.answered);
     let bytes: usize = answered.iter().map(|(_, replies)| replies.bytes.len()).sum();
     assert!((64 << 20..70 << 20).contains(&bytes), "{bytes} bytes of replies");
     let mut counts = [0; 3];
@@ -557,37 +566,37 @@ fn replies_that_nobody_foresaw_are_bounded() {
         let long = replies.bytes.len() > 4 << 20;
         let refused = !long && replies.bytes.windows(9).any(|words| words == b"-TRYAGAIN");
         counts[usize::from(refused) + 2 * usize::from(!long && !refused)] += 1;
-        // A write is answered, and a read that its client wrote after is not asked for again.
-        assert_eq!(replies.left.is_empty(), long || batch.len() == 3, "{replies:?}");
+        // Writes always get their reply, and a read that is followed by a write is never retried.
+        assert_eq!(replies.deferred.is_empty(), long || batch.len() == 3, "{replies:?}");
         assert!((0..batch.len()).step_by(2).all(|at| replies.get(at) == b"+OK\r\n"));
     }
     assert_eq!(counts, [16, 12, 12], "given, refused, left");
-    // All of it is given when it is asked for again.
-    let (_, replies) = alone.run(&[(GET, &["a"])]);
+    // A retried read returns the whole value.
+    let (_, replies) = harness.run(&[(GET, &["a"])]);
     assert!(replies.bytes.len() > 4 << 20);
 }
 
-/// One client's long commands are served one at a time, and others between them.
+/// One client's expensive commands run one at a time, so that other clients are served in between.
 #[test]
-fn a_batch_of_long_commands_ends_early() {
+fn batch_of_expensive_commands_stops_early() {
     let long = "v".repeat(5000);
     for logged in [false, true] {
-        let mut alone = Alone::new(1, logged);
-        alone.run(&[(SET, &["a", &long]), (SET, &["b", &long])]);
+        let mut harness = SingleNodeBucket::new(1, logged);
+        harness.run(&[(SET, &["a", &long]), (SET, &["b", &long])]);
         let mut batch = Batch::new();
-        alone.op(&mut batch, SET, &["c", "1"]);
-        (0..3).for_each(|_| alone.op(&mut batch, LCS, &["a", "b", "LEN"]));
-        alone.op(&mut batch, SET, &["c", "2"]);
-        let parts = alone.answer_all(batch);
+        harness.op(&mut batch, SET, &["c", "1"]);
+        (0..3).for_each(|_| harness.op(&mut batch, LCS, &["a", "b", "LEN"]));
+        harness.op(&mut batch, SET, &["c", "2"]);
+        let parts = harness.answer_all(batch);
         let begun: Vec<usize> = parts.iter().map(Replies::len).collect();
         assert_eq!(begun, [2, 1, 1, 1], "logged {logged}");
         assert!(parts[1..3].iter().all(|part| part.bytes == b":5000\r\n"), "logged {logged}");
     }
 }
 
-/// Each operation that stretches a value takes of the room that there is, until it is measured again.
+/// Each operation that enlarges a value consumes memory budget until the next measurement.
 #[test]
-fn what_a_batch_asks_for_is_added_up() {
+fn value_growth_accumulates_against_the_memory_budget() {
     let (mut bucket, hasher) = bucket();
     bucket.allow_growth(5 << 19);
     let set = |bucket: &mut Bucket<Redis>, key: &str| {

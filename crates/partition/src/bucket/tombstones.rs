@@ -1,40 +1,45 @@
-//! Garbage collection in the copies of eventual tables.
+//! Garbage collection in the replicas of eventual tables.
 //!
-//! A copy removes a tombstone as soon as its watermark covers it, without waiting for other copies. The
-//! watermark then rejects the deleted writes, and anti-entropy deletes them at a copy that was away.
+//! A replica removes a tombstone as soon as its watermark covers it, without waiting for other
+//! replicas. The watermark then rejects the deleted writes, and anti-entropy deletes them at a
+//! replica that was offline.
 //!
-//! Removing an expired record deletes it for all copies. One wrong clock must not do that, so the record
-//! stays until it has expired by the clocks of all copies. Its values are freed earlier.
+//! Removing an expired record deletes it for all replicas. One wrong clock must not cause that, so
+//! the record stays until it has expired by the clocks of all replicas. Its values are freed
+//! earlier.
 
 use super::Bucket;
-use super::copies::Told;
+use super::replication::ReplicaMessage;
 use quorate_base::ids::{Millis, Now, PartitionId, ReplicaId};
-use quorate_base::rules::{Rule, kept};
-use quorate_batch::machine::Machine;
+use quorate_base::rules::{Rule, enabled};
+use quorate_batch::machine::StateMachine;
 use quorate_store::eventual::context::{Context, Dot};
-use quorate_store::eventual::copy::EventualCopy;
-use quorate_store::eventual::news::News;
-use quorate_store::eventual::progress::CopyEnvelope;
+use quorate_store::eventual::delta::ReplicationDelta;
+use quorate_store::eventual::progress::ReplicationEnvelope;
 use quorate_store::eventual::record::{Record, SiblingRule};
+use quorate_store::eventual::replica::EventualReplica;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The sweep steps of one tick, which the local copies share. Each copy gets at least one.
+/// The number of sweep steps per tick, shared by the local replicas. Each replica gets at least
+/// one.
 const SWEEP_STEPS_MAX: usize = 24;
-/// A sweep step that removes this many records is followed by another step.
+/// The number of removed records at which a sweep step is followed by another.
 const SWEEP_MORE: usize = 64;
-/// The interval in ms at which a copy advances its own watermark while it takes writes.
+/// The interval in ms at which a replica advances its own watermark while it accepts writes.
 const ADVANCE_MS: u64 = 1_000;
-/// How long a copy that is short of memory waits for the first clock reading of another copy, in ms.
+/// The time in ms that a replica under memory pressure waits for another replica's first clock
+/// reading.
 const FIRST_CLOCK_MS: u64 = 10_000;
-/// Memory is short when the free room is at most this fraction (1/n) of the size of the copies.
+/// The memory pressure threshold: memory is short when the remaining budget is at most 1/n of the
+/// size of the local replicas.
 const RESERVE_PART: usize = 4;
 
-/// Writers are no longer adopted from tombstones once the watermark has this many entries, because clients
-/// can invent them.
+/// The watermark size at which writers are no longer adopted from tombstones. The limit is needed
+/// because clients can invent writers.
 const ADOPTED_WRITERS_MAX: usize = 256;
 
-/// The garbage collection state of one local copy.
+/// The garbage collection state of one local replica.
 #[derive(Debug, Default)]
 pub(super) struct TombstoneCollector {
     /// The earliest monotonic time for the next watermark operation.
@@ -44,7 +49,8 @@ pub(super) struct TombstoneCollector {
     /// Earlier writers that tombstones name and the watermark lacks. A client's context can name a writer
     /// that was lost before it sent any message.
     unknown: BTreeSet<ReplicaId>,
-    /// The latest expiry of a merged value that waits for rounds from the other copies.
+    /// The latest expiry time of a CRDT value whose removal waits for anti-entropy rounds from the
+    /// other replicas.
     pub(super) awaited: Millis,
     /// The monotonic time at which the copy last removed a tombstone.
     pub(super) collected_at: Option<u64>,
@@ -66,11 +72,11 @@ impl TombstoneCollector {
         }
     }
 
-    /// Returns a summary for the copy itself if its watermark, its log's timestamp or its set of retired
-    /// writers has to advance. An idle copy logs nothing.
+    /// Returns a summary for the replica to apply to itself, if its watermark, log timestamp or set
+    /// of retired writers has to advance. An idle replica logs nothing.
     fn advance(
         &mut self,
-        copy: &EventualCopy,
+        copy: &EventualReplica,
         stamp: Millis,
         peers: usize,
         now: Now,
@@ -81,7 +87,7 @@ impl TombstoneCollector {
         self.retiring.retain(|writer| !progress.is_retired(*writer));
         // The numbers of a burst of writes can run some milliseconds ahead of its timestamp.
         let written = copy.written_at.map(|at| Dot::before(own, Millis(at.0 + ADVANCE_MS)));
-        let is_behind = written.is_some_and(|dot| !progress.watermark().sees(dot))
+        let is_behind = written.is_some_and(|dot| !progress.watermark().contains(dot))
             || stamp < self.awaited
             || !self.unknown.is_empty()
             || progress.drained_writers(own.node(), peers).next().is_some();
@@ -99,16 +105,17 @@ impl TombstoneCollector {
     }
 }
 
-impl<M: Machine> Bucket<M> {
-    /// Returns the operations with which the local copies advance their watermarks, remove tombstones
-    /// and free expired values.
-    pub fn collect_garbage(&mut self, now: Now) -> Vec<Told> {
+impl<M: StateMachine> Bucket<M> {
+    /// Returns the operations with which the local replicas advance their watermarks, remove
+    /// tombstones and free expired values.
+    pub fn collect_garbage(&mut self, now: Now) -> Vec<ReplicaMessage> {
         let is_short = self.is_short_of_memory();
         let copies: Vec<PartitionId> = self.copies.others.keys().copied().collect();
-        copies.into_iter().filter_map(|id| self.collect_copy(id, is_short, now)).collect()
+        copies.into_iter().filter_map(|id| self.collect_replica(id, is_short, now)).collect()
     }
 
-    /// Whether the node is close to its memory limit, relative to the size of the local copies.
+    /// Returns whether the node is close to its memory limit, relative to the size of the local
+    /// replicas.
     pub(super) fn is_short_of_memory(&self) -> bool {
         let copies = self.copies.others.keys().filter_map(|id| self.partition(*id));
         self.room < usize::MAX
@@ -116,7 +123,12 @@ impl<M: Machine> Bucket<M> {
                 <= copies.map(|one| one.replica.tables().bytes()).sum::<usize>() / RESERVE_PART
     }
 
-    fn collect_copy(&mut self, id: PartitionId, is_short: bool, now: Now) -> Option<Told> {
+    fn collect_replica(
+        &mut self,
+        id: PartitionId,
+        is_short: bool,
+        now: Now,
+    ) -> Option<ReplicaMessage> {
         let others = self.copies.others.get(&id)?;
         let peers = others.len();
         let mut writers: Vec<ReplicaId> =
@@ -126,19 +138,20 @@ impl<M: Machine> Bucket<M> {
         if !partition.is_led_here() || partition.has_long_backlog() {
             return None;
         }
-        let expired_everywhere = partition.stamp(now).min(peer_clocks);
+        let expired_everywhere = partition.timestamp(now).min(peer_clocks);
         let collector = self.copies.collectors.entry(id).or_default();
         let copy = partition.replica.tables().eventual()?;
-        let summary = collector.advance(copy, partition.replica.stamped(), peers, now);
+        let summary = collector.advance(copy, partition.replica.last_timestamp(), peers, now);
         writers.push(copy.replica);
-        let envelope = CopyEnvelope { from: copy.replica, to: copy.address() };
-        // Another copy can extend the life of a merged value without rewriting its pieces. Such a value
-        // therefore waits for that copy's writes, unless the node would run out of memory.
+        let envelope = ReplicationEnvelope { from: copy.replica, to: copy.address() };
+        // Another replica can extend a CRDT value's time to live without rewriting its elements.
+        // Removal therefore waits for that replica's writes, unless the node would run out of
+        // memory.
         let merged_horizon = match is_short {
             true => expired_everywhere,
             false => expired_everywhere.min(copy.progress.synced_until(copy.replica.node(), peers)),
         };
-        let (mut collected, mut freed) = (News::default(), News::default());
+        let (mut collected, mut freed) = (ReplicationDelta::default(), ReplicationDelta::default());
         for _ in 0..SWEEP_STEPS_MAX.div_ceil(self.copies.others.len()) {
             let before = collected.len();
             for (table, name) in partition.take_deleted(now) {
@@ -155,9 +168,9 @@ impl<M: Machine> Bucket<M> {
                         collector.awaited.max(record.merged_expiry().unwrap_or_default());
                 } else if record.siblings().iter().any(|one| !one.value.is_empty()) {
                     // Merging an empty record frees the expired values.
-                    match kept(Rule::ExpiryIsNoDeletion) {
+                    match enabled(Rule::ExpiryIsNoDeletion) {
                         true => record = Record::default(),
-                        false => record.keep(|_| false),
+                        false => record.retain(|_| false),
                     }
                     freed.push(key, &record.to_bytes());
                 }
@@ -171,7 +184,7 @@ impl<M: Machine> Bucket<M> {
         }
         let is_idle = summary.is_none() && collected.is_empty() && freed.is_empty();
         let records = vec![Arc::new(freed)];
-        (!is_idle).then_some(Told {
+        (!is_idle).then_some(ReplicaMessage {
             from: id,
             to: id,
             number: 0,
@@ -182,11 +195,11 @@ impl<M: Machine> Bucket<M> {
         })
     }
 
-    /// Estimates the earliest clock among the other copies, from their last readings and the monotonic
-    /// time since. The estimate keeps advancing while a copy is unreachable.
+    /// Estimates the earliest clock among the other replicas, from their last readings and the
+    /// monotonic time since. The estimate keeps advancing while a replica is unreachable.
     fn slowest_peer_clock(&self, id: PartitionId, is_short: bool, now: Now) -> Millis {
         let clock = |to: &PartitionId| {
-            let Some(owed) = self.copies.owed.get(&(id, *to)) else { return Millis(0) };
+            let Some(owed) = self.copies.queues.get(&(id, *to)) else { return Millis(0) };
             let has_waited = owed.first_round_at.is_some_and(|at| now.mono >= at + FIRST_CLOCK_MS);
             match owed.compared {
                 Some(at) => Millis(owed.stamp.0.saturating_add(now.mono.saturating_sub(at))),

@@ -1,50 +1,54 @@
-//! Direct votes: the leaders of a small transaction tell each other that they have prepared, and each
-//! commits once it has heard all. That saves the way by the Coordinator, during which keys stay locked.
+//! Direct votes. The leaders of a small transaction send their votes to each other, and each
+//! commits once it has all votes. This avoids a round trip through the Coordinator, during which
+//! the keys would stay locked.
 //!
-//! A vote says what a log holds for good, so it counts whenever it comes and whoever has sent it. A vote
-//! that is lost or forgotten only costs time: it is repeated, and in the end the primary polls.
+//! A vote reports a committed log record, so it is valid regardless of when it arrives or which
+//! leader sent it. A lost or discarded vote only causes delay: votes are resent, and the primary
+//! eventually polls.
 
 use crate::{Partition, PartitionEffect};
 use quorate_base::ids::{PartitionId, TxnId};
-use quorate_base::rules::{Rule, kept};
-use quorate_batch::machine::Machine;
+use quorate_base::rules::{Rule, enabled};
+use quorate_batch::machine::StateMachine;
 use quorate_txn::maps::TxnMap;
-use quorate_txn::protocol::{Participants, ToPartition, Verdict};
+use quorate_txn::protocol::{Decision, Participants, ToPartition};
 
-/// Attempts whose votes are kept at most, beside those that are prepared here.
+/// The maximum number of attempts whose votes are tracked. Attempts that hold locks here are
+/// exempt.
 const TALLIES_MAX: usize = 1 << 14;
 
-/// The votes on one attempt.
+/// The votes received for one attempt.
 #[derive(Debug, Default)]
 struct VoteTally {
     voted: Participants,
-    /// How many there are to be; 0 until this partition has voted.
+    /// The number of votes required. Zero until this partition has voted.
     needed: usize,
-    /// The Coordinator has no vote of this partition, and waits for the replies of the commit.
+    /// Whether the Coordinator lacks this partition's vote and waits for the replies that the
+    /// commit produces.
     owes_replies: bool,
-    /// A tick has found it without a prepare.
+    /// Whether a tick has already found this tally without a matching prepare.
     is_stray: bool,
 }
 
 impl VoteTally {
-    /// Counts a vote, and tells whether it was the last.
+    /// Counts a vote and returns whether it completes the tally.
     fn count(&mut self, voter: PartitionId) -> bool {
         if self.voted.contains(&voter) {
             return false;
         }
         self.voted.push(voter);
-        let spared = usize::from(!kept(Rule::CommitNeedsAllVotes));
+        let spared = usize::from(!enabled(Rule::CommitNeedsAllVotes));
         self.needed > 0 && self.voted.len() + spared >= self.needed
     }
 }
 
-/// What a leader has heard and has to say of direct votes.
+/// A leader's received and unsent direct votes.
 #[derive(Debug, Default)]
 pub(crate) struct VoteExchange {
     tallies: TxnMap<VoteTally>,
-    /// Own votes, each with its receiver.
+    /// This partition's unsent votes, each with its recipient.
     unsent: Vec<(PartitionId, TxnId)>,
-    /// Attempts with all votes, to be applied together.
+    /// Attempts that have all their votes, to be applied together.
     unanimous: Vec<TxnId>,
 }
 
@@ -53,17 +57,19 @@ impl VoteExchange {
         self.tallies.is_empty()
     }
 
-    /// Forgets an attempt that has ended. Tells whether its Coordinator waits for replies.
+    /// Removes the tally of a finished attempt. Returns whether its Coordinator is waiting for
+    /// replies.
     pub(super) fn close(&mut self, txn: TxnId) -> bool {
         self.tallies.remove(&txn).is_some_and(|tally| tally.owes_replies)
     }
 }
 
-impl<M: Machine> Partition<M> {
-    /// Has the vote for an intent sent to the other leaders, if they count it. It may be repeated.
+impl<M: StateMachine> Partition<M> {
+    /// Queues this partition's vote for the other leaders, if the intent uses direct votes. May be
+    /// called again to resend the vote.
     pub(crate) fn cast_vote(&mut self, txn: TxnId, owes_replies: bool) {
         let intent = self.replica.intents().get(&txn).filter(|intent| intent.is_direct);
-        let Some(intent) = intent.filter(|_| self.is_filed(txn)) else { return };
+        let Some(intent) = intent.filter(|_| self.has_proposed_intent(txn)) else { return };
         let others = intent.participants.iter().filter(|id| **id != self.id);
         self.exchange.unsent.extend(others.map(|id| (*id, txn)));
         let tally = self.exchange.tallies.get_or_insert_with(txn, VoteTally::default);
@@ -90,7 +96,8 @@ impl<M: Machine> Partition<M> {
         self.commit_unanimous(effects);
     }
 
-    /// Sends the votes that were cast, one message for each receiver, and commits what they complete.
+    /// Sends the queued votes in one message per recipient, and commits the attempts that now have
+    /// all votes.
     #[inline]
     pub(crate) fn send_votes(&mut self, effects: &mut Vec<PartitionEffect>) {
         let unsent = &mut self.exchange.unsent;
@@ -112,14 +119,15 @@ impl<M: Machine> Partition<M> {
         self.replica.prefetch_intents(unanimous.iter().copied());
         for txn in unanimous.drain(..) {
             if self.is_in_doubt(txn) {
-                self.learn(txn, Verdict::Commit, effects);
+                self.act_on_outcome(txn, Decision::Commit, effects);
             }
         }
         self.exchange.unanimous = unanimous;
     }
 
-    /// Forgets votes at the second tick that finds their attempt neither prepared nor waiting here.
-    pub(super) fn forget_stray_votes(&mut self) {
+    /// Discards a tally on the second tick that finds its attempt neither holding nor waiting for
+    /// locks here.
+    pub(super) fn discard_stray_votes(&mut self) {
         self.exchange.tallies.retain(|txn, tally| {
             let is_here = self.held.contains_key(txn) || self.tickets.contains_key(txn);
             is_here || !std::mem::replace(&mut tally.is_stray, true)

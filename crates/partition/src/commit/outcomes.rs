@@ -1,110 +1,119 @@
-//! How transactions end. A leader acts on an outcome as soon as it learns of it, and its log follows.
-//! A commit is remembered until the participants that might ask about it confirm that they have
-//! logged it.
+//! Transaction outcomes. A leader acts on an outcome as soon as it learns it, and logs it
+//! afterwards. A commit is retained until every participant that might query it confirms that it
+//! has logged the commit.
 
-use crate::journal::Completion;
-use crate::record::OutcomeMark;
+use crate::proposals::Completion;
+use crate::record::OutcomeMarker;
 use crate::replica::{Applied, Mutation};
-use crate::{Neighbours, Partition, PartitionEffect};
+use crate::{Liveness, Partition, PartitionEffect};
 use quorate_base::ids::{Incarnation, Now, PartitionId, TxnId};
-use quorate_batch::machine::Machine;
-use quorate_txn::protocol::{Decide, Knowledge, ToCoordinator, ToPartition, Verdict};
+use quorate_batch::machine::StateMachine;
+use quorate_txn::protocol::{Decide, Decision, ToCoordinator, ToPartition, TxnStatus};
 
-/// Confirmations for one partition that are held back at most.
+/// The maximum number of confirmations buffered for one partition.
 const CONFIRMATIONS_MAX: usize = 4096;
 
-impl<M: Machine> Partition<M> {
+impl<M: StateMachine> Partition<M> {
     pub(super) fn on_decide(
         &mut self,
         decide: Decide,
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        let Decide { txn, verdict, primary, deciding } = decide;
+        let Decide { txn, decision, primary, deciding } = decide;
         if self.journal.is_some() && !deciding {
             let has_intent = self.replica.intents().contains_key(&txn);
-            match verdict {
-                Verdict::Abort if !has_intent => {
-                    if self.is_filed(txn) {
-                        self.mark(txn, verdict);
+            match decision {
+                Decision::Abort if !has_intent => {
+                    if self.has_proposed_intent(txn) {
+                        self.queue_marker(txn, decision);
                     }
-                    return self.give_up(txn, effects);
+                    return self.release_finished(txn, effects);
                 }
-                _ if has_intent && self.is_filed(txn) => return self.learn(txn, verdict, effects),
-                // Its mark is on the way.
+                _ if has_intent && self.has_proposed_intent(txn) => {
+                    return self.act_on_outcome(txn, decision, effects);
+                }
+                // The outcome is already known, and its marker is about to be logged.
                 _ if has_intent => return,
-                _ if self.replica.is_closed(txn) => {
+                _ if self.replica.is_finished_in_log(txn) => {
                     return self.confirm_commit(txn, primary, effects);
                 }
-                // A commit that the log knows nothing of: a later leader may have the intent. Only an
-                // entry shows that there is none.
+                // This log has no record of the commit, but a later leader may have the intent.
+                // Only committing an entry proves that there is none.
                 _ => {}
             }
         }
-        self.propose(Mutation::Decide(txn, verdict), Completion::Decide(decide), now, effects);
+        self.propose(Mutation::Decide(txn, decision), Completion::Decide(decide), now, effects);
     }
 
-    /// Whether an attempt holds its locks for an intent, in the log or on the way there.
-    pub(super) fn is_filed(&self, txn: TxnId) -> bool {
+    /// Returns whether an attempt holds its locks for an intent that is logged or proposed.
+    pub(super) fn has_proposed_intent(&self, txn: TxnId) -> bool {
         self.held.get(&txn).is_some_and(|held| held.unlogged.is_none())
     }
 
-    /// Acts on the outcome of an intent at once: the tables show a commit, and the keys are free.
-    pub(super) fn learn(
+    /// Acts on an intent's outcome immediately: applies a commit, queues the marker and releases
+    /// the locks.
+    pub(super) fn act_on_outcome(
         &mut self,
         txn: TxnId,
-        verdict: Verdict,
+        verdict: Decision,
         effects: &mut Vec<PartitionEffect>,
     ) {
         match (verdict, self.exchange.close(txn)) {
-            (Verdict::Commit, true) => {
+            (Decision::Commit, true) => {
                 let replies = self.replica.apply_and_reply(txn);
-                self.sent_replies.keep(txn, &replies);
+                self.sent_replies.insert(txn, &replies);
                 self.vote(txn, Some(replies), effects);
             }
-            (Verdict::Commit, false) => self.replica.apply_early(txn),
-            (Verdict::Abort, _) => {}
+            (Decision::Commit, false) => self.replica.apply_early(txn),
+            (Decision::Abort, _) => {}
         }
-        self.mark(txn, verdict);
+        self.queue_marker(txn, verdict);
         self.polls.remove(&txn);
         self.release(txn, effects);
     }
 
-    /// Has an outcome logged before anything that is proposed from now on.
-    pub(crate) fn mark(&mut self, txn: TxnId, verdict: Verdict) {
+    /// Queues an outcome marker, which is logged before any later proposal.
+    pub(crate) fn queue_marker(&mut self, txn: TxnId, verdict: Decision) {
         let Some(journal) = &mut self.journal else { return };
-        // An abort that is lost is found out again. Others forget a commit once it is confirmed.
-        let committed = self.replica.intents().get(&txn).filter(|_| verdict == Verdict::Commit);
+        // Only commits need a sync. A lost abort is rediscovered, but other participants discard a
+        // commit once it is confirmed.
+        let committed = self.replica.intents().get(&txn).filter(|_| verdict == Decision::Commit);
         let synced = committed.is_some_and(|intent| intent.synced);
-        let confirm_to = committed.map(|intent| intent.asked_by(self.id)).unwrap_or_default();
-        journal.mark(OutcomeMark { txn, verdict, synced, confirm_to });
+        let confirm_to = committed.map(|intent| intent.query_targets(self.id)).unwrap_or_default();
+        journal.queue_marker(OutcomeMarker { txn, verdict, synced, confirm_to });
     }
 
-    /// Frees what an attempt holds or waits for, which has ended. Its Coordinator may not know that,
-    /// and waits for a vote on a prepare that is dropped.
-    fn give_up(&mut self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
+    /// Releases the locks and queued request of a finished attempt. Votes no if this drops a
+    /// waiting prepare, because the Coordinator may still be waiting for that vote.
+    fn release_finished(&mut self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
         match self.has_waiting_prepare(txn) {
             true => self.vote_against(txn, effects),
             false => self.release(txn, effects),
         }
     }
 
-    pub(super) fn decided(&self, txn: TxnId, verdict: Verdict, effects: &mut Vec<PartitionEffect>) {
-        let decided = ToCoordinator::Decided { txn, verdict };
+    pub(super) fn send_decided(
+        &self,
+        txn: TxnId,
+        decision: Decision,
+        effects: &mut Vec<PartitionEffect>,
+    ) {
+        let decided = ToCoordinator::Decided { txn, decision };
         effects.push(PartitionEffect::Coordinator(txn.node, decided));
     }
 
-    /// Ends a transaction here by the first decision logged.
-    pub(crate) fn end(
+    /// Proposes a decision for a transaction. The first decision in the log wins.
+    pub(crate) fn propose_decision(
         &mut self,
         txn: TxnId,
-        verdict: Verdict,
+        decision: Decision,
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
         let (primary, deciding) = (self.id, false);
-        let completion = Completion::Decide(Decide { txn, verdict, primary, deciding });
-        self.propose(Mutation::Decide(txn, verdict), completion, now, effects);
+        let completion = Completion::Decide(Decide { txn, decision, primary, deciding });
+        self.propose(Mutation::Decide(txn, decision), completion, now, effects);
     }
 
     pub(super) fn on_resolve(
@@ -116,76 +125,78 @@ impl<M: Machine> Partition<M> {
         effects: &mut Vec<PartitionEffect>,
     ) {
         if self.is_in_doubt(txn) {
-            // A poll under way is repeated by the ticks, however many participants ask.
+            // Ticks retry a poll in progress, so further queries need not start another.
             if !self.polls.contains_key(&txn) {
                 self.poll(txn, effects);
             }
             return;
         }
-        let known = self.replica.knowledge(txn).is_some();
-        if !known && self.journal.is_none() && primary_life != self.life {
+        let known = self.replica.txn_status(txn).is_some();
+        if !known && self.journal.is_none() && primary_life != self.incarnation {
             effects.push(PartitionEffect::Partition(asker, ToPartition::Lost { txn }));
             return;
         }
-        let completion = Completion::Tell { txn, asker };
-        self.propose(Mutation::Decide(txn, Verdict::Abort), completion, now, effects);
+        let completion = Completion::SendDecision { txn, asker };
+        self.propose(Mutation::Decide(txn, Decision::Abort), completion, now, effects);
     }
 
-    pub(super) fn tell(
+    pub(super) fn send_decision(
         &self,
         txn: TxnId,
-        verdict: Verdict,
+        decision: Decision,
         participant: PartitionId,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        let decide = Decide { txn, verdict, primary: self.id, deciding: false };
+        let decide = Decide { txn, decision, primary: self.id, deciding: false };
         effects.push(PartitionEffect::Partition(participant, ToPartition::Decide(decide)));
     }
 
-    /// Tells what this participant knows of an outcome. The asker counts on the answer. So a share
-    /// that is not prepared yet is refused from now on, and this participant says that it knows no
-    /// outcome only once none will come any more. Until then the question is repeated.
+    /// Answers another participant's query about an outcome.
+    ///
+    /// The requester relies on the answer. A transaction that has not prepared here is therefore
+    /// aborted first. The answer "undecided" is sent only once no outcome can arrive any more;
+    /// until then the requester retries.
     pub(super) fn on_inquire(
         &mut self,
         txn: TxnId,
         asker: PartitionId,
         now: Now,
-        neighbours: &Neighbours,
+        neighbours: &Liveness,
         effects: &mut Vec<PartitionEffect>,
     ) {
         let knowledge = if self.replica.outcomes().contains(txn) {
-            Knowledge::Committed
+            TxnStatus::Committed
         } else if self.replica.intents().contains_key(&txn) {
-            if !self.has_heard_the_last(txn, neighbours, effects) {
+            if !self.no_outcome_can_arrive(txn, neighbours, effects) {
                 return;
             }
-            Knowledge::Undecided
+            TxnStatus::Undecided
         } else {
-            match self.replica.ended(txn) {
+            match self.replica.outcome_of(txn) {
                 Some(verdict) => verdict.into(),
                 None => {
-                    let completion = Completion::Know { txn, asker };
-                    self.propose(Mutation::Decide(txn, Verdict::Abort), completion, now, effects);
+                    let completion = Completion::SendStatus { txn, asker };
+                    self.propose(Mutation::Decide(txn, Decision::Abort), completion, now, effects);
                     return;
                 }
             }
         };
-        self.know(txn, asker, knowledge, effects);
+        self.send_status(txn, asker, knowledge, effects);
     }
 
-    pub(super) fn know(
+    pub(super) fn send_status(
         &self,
         txn: TxnId,
         asker: PartitionId,
-        knowledge: Knowledge,
+        status: TxnStatus,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        let answer = ToPartition::Knows { txn, from: self.id, knowledge };
+        let answer = ToPartition::Status { txn, from: self.id, status };
         effects.push(PartitionEffect::Partition(asker, answer));
     }
 
-    /// A participant has logged commits that are remembered here, or will be once their marks are
-    /// applied.
+    /// Handles a participant's confirmation of commits that are retained here, or will be once
+    /// their markers are applied.
     pub(super) fn on_applied(
         &mut self,
         floors: Vec<TxnId>,
@@ -207,8 +218,9 @@ impl<M: Machine> Partition<M> {
         }
     }
 
-    /// Has a participant told that a commit is logged here. No client waits for that, so many commits
-    /// are confirmed by one message and one mutation there, some time before it would repeat them.
+    /// Queues a confirmation to `to` that a commit is logged here. No client waits for
+    /// confirmations, so many are batched into one message and one mutation. The batch is sent
+    /// before the recipient would resend the commits.
     pub(crate) fn confirm_commit(
         &mut self,
         txn: TxnId,
@@ -230,12 +242,13 @@ impl<M: Machine> Partition<M> {
         }
     }
 
-    /// Sends the confirmations that were held back: as floors, and by name where no floor reaches.
+    /// Sends the buffered confirmations as low watermarks, listing individually the commits that no
+    /// watermark covers.
     pub(super) fn confirm_commits(&mut self, effects: &mut Vec<PartitionEffect>) {
         if self.confirmations.is_empty() {
             return;
         }
-        let reached = self.replica.floors();
+        let reached = self.replica.low_watermarks();
         while let Some((to, mut txns)) = self.confirmations.pop_first() {
             let mut floors = Vec::new();
             txns.retain(|txn| {
@@ -248,17 +261,18 @@ impl<M: Machine> Partition<M> {
         }
     }
 
-    /// If a transaction has ended here by a mutation: tells how, and gives up what it held.
-    pub(super) fn ended(
+    /// Returns the outcome and releases the transaction's locks, if the applied mutation finished
+    /// the transaction.
+    pub(super) fn finish_if_decided(
         &mut self,
         txn: TxnId,
         applied: Applied,
         effects: &mut Vec<PartitionEffect>,
-    ) -> Option<Verdict> {
-        let Applied::Stands(verdict) = applied else { return None };
-        self.inquiries.remove(&txn);
+    ) -> Option<Decision> {
+        let Applied::Decided(verdict) = applied else { return None };
+        self.status_queries.remove(&txn);
         self.polls.remove(&txn);
-        self.give_up(txn, effects);
+        self.release_finished(txn, effects);
         Some(verdict)
     }
 }

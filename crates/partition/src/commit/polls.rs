@@ -1,18 +1,20 @@
-//! Votes that are missing. The Coordinator polls the voters, or the primary does in its place.
+//! Polling for missing votes. The Coordinator polls the voters, or the primary does so in its
+//! place.
 //!
-//! A voter's first record about an attempt is its vote for ever: the prepare, or a refusal that a poll
-//! has it log. So every poll comes to the same outcome, at any time and under any leader.
+//! A voter's first log record about an attempt is its permanent vote: either the prepare, or a
+//! rejection that a poll caused it to log. Every poll therefore reaches the same outcome, at any
+//! time and under any leader.
 
 use super::Deferred;
-use crate::journal::Completion;
+use crate::proposals::Completion;
 use crate::replica::Mutation;
 use crate::{Partition, PartitionEffect, WaitingRequest};
 use quorate_base::ids::{Now, PartitionId, TxnId};
-use quorate_base::rules::{Rule, kept};
-use quorate_batch::machine::Machine;
-use quorate_txn::protocol::{Knowledge, ToCoordinator, ToPartition, Verdict};
+use quorate_base::rules::{Rule, enabled};
+use quorate_batch::machine::StateMachine;
+use quorate_txn::protocol::{Decision, ToCoordinator, ToPartition, TxnStatus};
 
-impl<M: Machine> Partition<M> {
+impl<M: StateMachine> Partition<M> {
     pub(super) fn on_poll(
         &mut self,
         txn: TxnId,
@@ -20,28 +22,28 @@ impl<M: Machine> Partition<M> {
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        if let Some(knowledge) = self.replica.knowledge(txn) {
+        if let Some(knowledge) = self.replica.txn_status(txn) {
             return self.answer_poll(txn, asker, knowledge, effects);
         }
         if asker.is_none() && self.has_waiting_prepare(txn) {
-            // There is no other copy of the prepare, so a wound costs no entry here.
+            // This is the only copy of the prepare, so a wound can drop it without a log entry.
             return self.vote_against(txn, effects);
         }
-        let is_filed = self.is_filed(txn);
-        if !is_filed && !kept(Rule::RefusalIsLoggedBeforeSaid) {
-            return self.answer_poll(txn, asker, Knowledge::Aborted, effects);
+        let is_filed = self.has_proposed_intent(txn);
+        if !is_filed && !enabled(Rule::RefusalIsLoggedBeforeSent) {
+            return self.answer_poll(txn, asker, TxnStatus::Aborted, effects);
         }
         if asker.is_none() {
-            self.pending(txn, effects);
+            self.send_pending(txn, effects);
         }
-        // The Coordinator gets the vote on what is filed without asking.
+        // If the intent is already proposed, the Coordinator will receive the vote without a poll.
         if asker.is_some() || !is_filed {
-            let refusal = Mutation::Decide(txn, Verdict::Abort);
+            let refusal = Mutation::Decide(txn, Decision::Abort);
             self.propose(refusal, Completion::Poll { txn, asker }, now, effects);
         }
     }
 
-    /// Whether an attempt's prepare is here and is not proposed yet.
+    /// Returns whether an attempt's prepare has arrived but has not been proposed yet.
     pub(super) fn has_waiting_prepare(&self, txn: TxnId) -> bool {
         let queued = self.tickets.get(&txn).and_then(|ticket| self.queued.get(ticket));
         let is_it = |one: &Deferred| matches!(one, Deferred::Prepare(..)) && one.txn() == txn;
@@ -49,7 +51,7 @@ impl<M: Machine> Partition<M> {
             || self.held.contains_key(&txn) && self.deferred.iter().any(is_it)
     }
 
-    pub(super) fn pending(&self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
+    pub(super) fn send_pending(&self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
         let pending = ToCoordinator::Pending { txn, partition: self.id };
         effects.push(PartitionEffect::Coordinator(txn.node, pending));
     }
@@ -58,40 +60,41 @@ impl<M: Machine> Partition<M> {
         &mut self,
         txn: TxnId,
         asker: Option<PartitionId>,
-        knowledge: Knowledge,
+        status: TxnStatus,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        match (asker, knowledge) {
+        match (asker, status) {
             (Some(primary), _) => {
-                let polled = ToPartition::Polled { txn, from: self.id, knowledge };
+                let polled = ToPartition::Polled { txn, from: self.id, status };
                 effects.push(PartitionEffect::Partition(primary, polled));
             }
-            (None, Knowledge::Undecided) => {
+            (None, TxnStatus::Undecided) => {
                 let replies = self.replica.replies_of(txn);
                 self.vote(txn, Some(replies), effects);
             }
-            (None, Knowledge::Committed) => match self.sent_replies.get(txn) {
+            (None, TxnStatus::Committed) => match self.sent_replies.get(txn) {
                 Some(replies) => self.vote(txn, Some(replies), effects),
-                None => self.decided(txn, Verdict::Commit, effects),
+                None => self.send_decided(txn, Decision::Commit, effects),
             },
-            (None, Knowledge::Aborted) => self.decided(txn, Verdict::Abort, effects),
+            (None, TxnStatus::Aborted) => self.send_decided(txn, Decision::Abort, effects),
         }
     }
 
-    /// Whether this partition has voted for an attempt and does not know its outcome.
+    /// Returns whether this partition has voted for an attempt and does not know its outcome.
     pub(super) fn is_in_doubt(&self, txn: TxnId) -> bool {
         let intent = self.replica.intents().get(&txn);
-        self.is_filed(txn) && intent.is_some_and(|intent| intent.voters().contains(&self.id))
+        self.has_proposed_intent(txn)
+            && intent.is_some_and(|intent| intent.voters().contains(&self.id))
     }
 
-    /// As a primary in doubt, asks the voters that have not answered yet.
+    /// Polls the voters that have not replied yet. Called on a primary that is in doubt.
     pub(super) fn poll(&mut self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
         let Some(intent) = self.replica.intents().get(&txn) else { return };
-        let waiting = self.polls.entry(txn).or_insert_with(|| intent.asked_by(self.id));
+        let waiting = self.polls.entry(txn).or_insert_with(|| intent.query_targets(self.id));
         if waiting.is_empty() {
-            return self.find_committed(txn, effects);
+            return self.resolve_as_committed(txn, effects);
         }
-        let poll = ToPartition::Poll { txn, asker: Some(self.id) };
+        let poll = ToPartition::Poll { txn, requester: Some(self.id) };
         effects.extend(waiting.iter().map(|id| PartitionEffect::Partition(*id, poll.clone())));
     }
 
@@ -99,38 +102,41 @@ impl<M: Machine> Partition<M> {
         &mut self,
         txn: TxnId,
         from: PartitionId,
-        knowledge: Knowledge,
+        knowledge: TxnStatus,
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
         let Some(waiting) = self.polls.get_mut(&txn) else { return };
         waiting.retain(|id| *id != from);
         match knowledge {
-            Knowledge::Undecided if !waiting.is_empty() => {}
-            Knowledge::Undecided | Knowledge::Committed => self.find_committed(txn, effects),
-            Knowledge::Aborted => self.find_aborted(txn, now, effects),
+            TxnStatus::Undecided if !waiting.is_empty() => {}
+            TxnStatus::Undecided | TxnStatus::Committed => self.resolve_as_committed(txn, effects),
+            TxnStatus::Aborted => self.resolve_as_aborted(txn, now, effects),
         }
     }
 
-    fn find_committed(&mut self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
+    fn resolve_as_committed(&mut self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
         let Some(intent) = self.replica.intents().get(&txn) else { return };
         for participant in intent.participants.iter().filter(|id| **id != self.id) {
-            self.tell(txn, Verdict::Commit, *participant, effects);
+            self.send_decision(txn, Decision::Commit, *participant, effects);
         }
-        self.learn(txn, Verdict::Commit, effects);
+        self.act_on_outcome(txn, Decision::Commit, effects);
     }
 
-    /// A voter also refuses what it has committed and forgotten, once a later leader of the primary has
-    /// confirmed it. So the others are told by way of the log, which shows that there is no such leader.
-    fn find_aborted(&mut self, txn: TxnId, now: Now, effects: &mut Vec<PartitionEffect>) {
+    /// Aborts an attempt that a voter has rejected.
+    ///
+    /// A voter also rejects an attempt that it committed and then discarded, after a later leader
+    /// of the primary confirmed the commit. The abort is therefore sent to the other participants
+    /// only after a log entry commits, which proves that no such leader exists.
+    fn resolve_as_aborted(&mut self, txn: TxnId, now: Now, effects: &mut Vec<PartitionEffect>) {
         let Some(intent) = self.replica.intents().get(&txn) else { return };
         let mut others = intent.participants.clone();
         others.retain(|id| *id != self.id);
-        self.learn(txn, Verdict::Abort, effects);
+        self.act_on_outcome(txn, Decision::Abort, effects);
         for asker in others {
             self.propose(
-                Mutation::Decide(txn, Verdict::Abort),
-                Completion::Tell { txn, asker },
+                Mutation::Decide(txn, Decision::Abort),
+                Completion::SendDecision { txn, asker },
                 now,
                 effects,
             );

@@ -1,26 +1,26 @@
-//! The participant's side up to its vote: locks and what they show, intents, and whether unlogged
-//! locks are still held.
+//! A participant's work up to its vote: granting locks, reading the locked keys, logging intents,
+//! and confirming unlogged locks.
 
 use super::Deferred;
-use crate::journal::{Certainty, Completion};
+use crate::proposals::{Completion, ReadMode};
 use crate::replica::Mutation;
 use crate::{PREPARE_LATE_MS, Partition, PartitionEffect, WaitingRequest};
 use quorate_base::ids::{Millis, Now, Term, TxnId};
-use quorate_base::rules::{Rule, kept};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
-use quorate_batch::machine::{ELEMENTS_TOGETHER_MAX, Effort, Machine, foretell_all};
+use quorate_batch::machine::{StateMachine, TXN_ELEMENTS_MAX, TxnCost, constant_replies};
 use quorate_store::tables::Access;
-use quorate_txn::claims::share_claims;
 use quorate_txn::coordinator::PREPARING_MAX_MS;
+use quorate_txn::lock_requests::locks_for_part;
 use quorate_txn::protocol::{
-    Claim, Granule, Lock, Mode, Prepare, Prepared, Ticket, ToCoordinator, Watched,
+    Lock, LockKey, LockRequest, Mode, Prepare, Prepared, Ticket, ToCoordinator, Watched,
 };
 
-/// The shares of a one-round commit run less than this many milliseconds apart. A key that lives longer
-/// is therefore alive for all of them.
-const SHARES_APART_MS: u64 = PREPARING_MAX_MS + PREPARE_LATE_MS + 1_000;
+/// The upper bound in ms on the time between the parts of a one-round commit. A key with a longer
+/// time to live exists for all parts.
+const PART_SPREAD_MAX_MS: u64 = PREPARING_MAX_MS + PREPARE_LATE_MS + 1_000;
 
-impl<M: Machine> Partition<M> {
+impl<M: StateMachine> Partition<M> {
     pub(super) fn on_lock(
         &mut self,
         lock: Box<Lock>,
@@ -32,10 +32,10 @@ impl<M: Machine> Partition<M> {
         self.clock = self.clock.max(lock.age.time);
         self.replica.done_below(txn.node, txn.incarnation, lock.done_below);
         let known = self.held.contains_key(&txn) || self.tickets.contains_key(&txn);
-        if known || self.replica.is_over(txn) {
+        if known || self.replica.is_finished(txn) {
             return;
         }
-        let claims = share_claims::<M>(&lock.share);
+        let claims = locks_for_part::<M>(&lock.part);
         if self.conflict(txn, &claims) {
             self.queue(ticket, lock.age, Some(txn), claims, WaitingRequest::Lock(lock), effects);
             return;
@@ -44,19 +44,19 @@ impl<M: Machine> Partition<M> {
         self.lock(lock, now, effects);
     }
 
-    /// Goes on with a `Lock` whose keys are locked. No other request changes the keys from here on,
-    /// so what they hold is known as soon as what was proposed before is applied.
+    /// Continues a `Lock` that has acquired its locks. No new request can change the keys, so their
+    /// values are final once earlier proposals are applied.
     pub(crate) fn lock(&mut self, lock: Box<Lock>, now: Now, effects: &mut Vec<PartitionEffect>) {
         self.when_applied(Deferred::Grant, lock, now, effects);
     }
 
-    /// Whether what the claimed keys hold is more than is gathered at one node. Large collections count for
-    /// nothing if they `are_shared` and not copied.
-    fn holds_too_much(&self, claims: &[Claim], are_shared: bool) -> bool {
+    /// Returns whether the requested keys hold more data than may be collected at one node. Large
+    /// collections are not counted if they `are_shared` rather than copied.
+    fn exceeds_collect_limit(&self, claims: &[LockRequest], are_shared: bool) -> bool {
         let tables = self.replica.tables();
-        let (mut effort, mut elements) = (Effort::default(), 0);
-        let mut keys = claims.iter().filter_map(|claim| match &claim.granule {
-            Granule::Key(table, key) => Some((*table, key)),
+        let (mut effort, mut elements) = (TxnCost::default(), 0);
+        let mut keys = claims.iter().filter_map(|claim| match &claim.key {
+            LockKey::Key(table, key) => Some((*table, key)),
             _ => None,
         });
         keys.any(|(table, key)| {
@@ -66,43 +66,44 @@ impl<M: Machine> Partition<M> {
                 return false;
             }
             elements += more;
-            effort.add(tables.value_bytes(table, hash, key)).is_err()
-                || elements > ELEMENTS_TOGETHER_MAX
+            effort.add(tables.value_bytes(table, hash, key)).is_err() || elements > TXN_ELEMENTS_MAX
         })
     }
 
     pub(super) fn grant(&mut self, lock: Box<Lock>, now: Now, effects: &mut Vec<PartitionEffect>) {
-        let stamp = self.moment_of(&lock, now);
-        if !self.replica.is_unchanged(&lock.share.watched, stamp) {
-            self.changed(lock.txn, effects);
+        let stamp = self.grant_timestamp(&lock, now);
+        if !self.replica.is_unchanged(&lock.part.watched, stamp) {
+            self.report_watch_changed(lock.txn, effects);
             return;
         }
-        self.replica.look();
-        let referred = self.refers(&lock);
+        self.replica.clear_expired();
+        let referred = self.follower_read_index(&lock);
         let held = self.held.get(&lock.txn).map_or(&[][..], |held| &held.claims);
         let is_interactive = matches!(lock.mode, Mode::Interactive { .. });
-        let asked = if is_interactive { &lock.share.claims[..] } else { held };
+        let asked = if is_interactive { &lock.part.locks[..] } else { held };
         let expiries = self.replica.expiries(asked, lock.mode, stamp);
         let (shown, are_shared) = match lock.mode {
-            Mode::Gather => (held, false),
+            Mode::ReadModifyWrite => (held, false),
             Mode::Interactive { .. } => (asked, referred.is_some() || lock.txn.node == self.node),
-            Mode::Read | Mode::Ask | Mode::Write => (&[][..], false),
+            Mode::Read | Mode::Conditional | Mode::Write => (&[][..], false),
         };
-        if self.holds_too_much(shown, are_shared) {
-            return self.too_much(lock.txn, effects);
+        if self.exceeds_collect_limit(shown, are_shared) {
+            return self.report_cost_limit(lock.txn, effects);
         }
-        let images = self.replica.images(shown, stamp);
+        let images = self.replica.key_snapshots(shown, stamp);
         let replies = match lock.mode {
-            Mode::Read | Mode::Ask | Mode::Interactive { .. } => {
-                self.replica.read_all(&lock.share.batch, stamp)
+            Mode::Read | Mode::Conditional | Mode::Interactive { .. } => {
+                self.replica.read_all(&lock.part.batch, stamp)
             }
-            Mode::Gather | Mode::Write => Ok(Replies::default()),
+            Mode::ReadModifyWrite | Mode::Write => Ok(Replies::default()),
         };
-        let Ok(replies) = replies else { return self.too_much(lock.txn, effects) };
+        let Ok(replies) = replies else { return self.report_cost_limit(lock.txn, effects) };
         if let Some(mut expired) = self.replica.expired() {
-            // What another transaction has prepared to read stays there until that ends.
+            // A key that another transaction's intent reads cannot be removed until that
+            // transaction finishes. Skip keys that the log already shows as expired.
             let is_logged = self.journal.is_some();
-            expired.retain(|(table, key)| !is_logged || !self.replica.knows_expired(*table, key));
+            expired
+                .retain(|(table, key)| !is_logged || !self.replica.is_expired_in_log(*table, key));
             for (table, key) in &expired {
                 let completion = match is_logged {
                     true => Completion::Grant(lock.txn),
@@ -111,7 +112,7 @@ impl<M: Machine> Partition<M> {
                 // A key must stay while a transaction may read it at an earlier timestamp. An empty
                 // mutation logs the time, which is enough to keep the key expired.
                 let claim =
-                    Claim { granule: Granule::Key(*table, key.clone()), access: Access::Write };
+                    LockRequest { key: LockKey::Key(*table, key.clone()), access: Access::Write };
                 let stays = lock.pinned.is_some() || self.locks.conflicts(Some(lock.txn), &claim);
                 let mutation = match stays {
                     true => Mutation::Applied(Vec::new(), self.id),
@@ -120,13 +121,13 @@ impl<M: Machine> Partition<M> {
                 self.propose(mutation, completion, now, effects);
             }
             if is_logged && !expired.is_empty() {
-                // The log must say that it expired before any client hears so.
+                // The expiry must be logged before any client observes it.
                 self.when_applied(Deferred::Grant, lock, now, effects);
                 return;
             }
         }
         if let Some(index) = referred {
-            return effects.push(self.refer(*lock, index, stamp));
+            return effects.push(self.delegate_read(*lock, index, stamp));
         }
         let granted = ToCoordinator::Granted {
             txn: lock.txn,
@@ -141,13 +142,15 @@ impl<M: Machine> Partition<M> {
         effects.push(PartitionEffect::Coordinator(lock.txn.node, granted));
     }
 
-    /// Says that a transaction asks for more here than one may. Its Coordinator aborts it.
-    pub(super) fn too_much(&self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
-        effects.push(PartitionEffect::Coordinator(txn.node, ToCoordinator::TooMuch { txn }));
+    /// Notifies the Coordinator that the transaction exceeds a cost limit. The Coordinator then
+    /// aborts it.
+    pub(super) fn report_cost_limit(&self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
+        effects.push(PartitionEffect::Coordinator(txn.node, ToCoordinator::CostLimit { txn }));
     }
 
-    /// Says that a watched key has changed.
-    fn changed(&mut self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
+    /// Releases the transaction's locks and notifies the Coordinator that a watched key has
+    /// changed.
+    fn report_watch_changed(&mut self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
         self.release(txn, effects);
         effects.push(PartitionEffect::Coordinator(txn.node, ToCoordinator::Changed { txn }));
     }
@@ -165,14 +168,14 @@ impl<M: Machine> Partition<M> {
         if self.tickets.contains_key(&txn) || self.replica.intents().contains_key(&txn) {
             return;
         }
-        if kept(Rule::LatePreparesAreRefused) && self.replica.is_over(txn) {
+        if enabled(Rule::LatePreparesAreRefused) && self.replica.is_finished(txn) {
             self.vote(txn, None, effects);
             return;
         }
         if let Some(term) = prepare.term {
             let held = self.held.get(&txn);
             let granted = held.is_some_and(|held| held.unlogged == Some(term));
-            if granted && term == self.term || !kept(Rule::PrepareCarriesGrant) {
+            if granted && term == self.term || !enabled(Rule::PrepareCarriesGrant) {
                 self.prepare(prepare, now, effects);
             } else {
                 self.vote(txn, None, effects);
@@ -188,8 +191,8 @@ impl<M: Machine> Partition<M> {
             return self.vote(txn, None, effects);
         }
         let claims = match &prepare.work {
-            Prepared::Share(share) => share_claims::<M>(share),
-            // Images come after a lock only.
+            Prepared::Share(share) => locks_for_part::<M>(share),
+            // A prepare with computed key values is valid only after a `Lock`.
             Prepared::Images(_) | Prepared::Whole(..) => {
                 self.vote(txn, None, effects);
                 return;
@@ -206,18 +209,20 @@ impl<M: Machine> Partition<M> {
             );
             return;
         }
-        if prepare.is_sole() && watched(&prepare).is_empty() {
-            self.file(prepare, None, &claims, now, effects);
+        if prepare.is_single_partition() && watched(&prepare).is_empty() {
+            self.propose_prepare(prepare, None, &claims, now, effects);
             return;
         }
         self.hold(txn, prepare.age, claims, None, now.mono);
         self.prepare(prepare, now, effects);
     }
 
-    /// Whether a prepare would have to queue for its locks.
+    /// Returns whether a prepare would have to queue for its locks.
     pub(crate) fn would_queue(&self, prepare: &Prepare) -> bool {
         match (&prepare.work, prepare.term) {
-            (Prepared::Share(share), None) => self.conflict(prepare.txn, &share_claims::<M>(share)),
+            (Prepared::Share(share), None) => {
+                self.conflict(prepare.txn, &locks_for_part::<M>(share))
+            }
             _ => false,
         }
     }
@@ -242,8 +247,8 @@ impl<M: Machine> Partition<M> {
         effects: &mut Vec<PartitionEffect>,
     ) {
         let txn = prepare.txn;
-        // It may have ended while it waited.
-        if kept(Rule::LatePreparesAreRefused) && self.replica.is_over(txn) {
+        // The transaction may have finished while it waited.
+        if enabled(Rule::LatePreparesAreRefused) && self.replica.is_finished(txn) {
             return self.vote_against(txn, effects);
         }
         if self.needs_timestamp(&prepare, now) {
@@ -252,68 +257,71 @@ impl<M: Machine> Partition<M> {
             return effects.push(PartitionEffect::Coordinator(txn.node, expiring));
         }
         let has_stamp = prepare.checked.is_some() || !watched(&prepare).is_empty();
-        let checked = has_stamp.then(|| self.stamp_for(prepare.checked, now));
+        let checked = has_stamp.then(|| self.timestamp_for(prepare.checked, now));
         if checked.is_some_and(|stamp| !self.replica.is_unchanged(watched(&prepare), stamp)) {
-            return self.changed(txn, effects);
+            return self.report_watch_changed(txn, effects);
         }
         let mut claims = Vec::new();
         if let Some(held) = self.held.get_mut(&txn) {
             held.unlogged = None;
-            // Lent to the entry. Where it is applied at once, what is held may be given up there.
+            // Borrow the claims while the entry is encoded. An in-memory partition applies the
+            // prepare immediately and may release the locks, so it needs a clone.
             claims = match self.journal {
                 Some(_) => std::mem::take(&mut held.claims),
                 None => held.claims.clone(),
             };
         }
         let mut released = Vec::new();
-        if !kept(Rule::ReadKeysArePrepared) {
+        if !enabled(Rule::ReadKeysArePrepared) {
             released = claims.extract_if(.., |claim| claim.access == Access::Read).collect();
         }
-        let locks_on = self.file(prepare, checked, &claims, now, effects);
+        let locks_on = self.propose_prepare(prepare, checked, &claims, now, effects);
         if let (Some(_), Some(held)) = (&self.journal, self.held.get_mut(&txn)) {
             held.claims = claims;
         }
-        self.unmark(released, txn, effects);
+        self.release_claims(released, txn, effects);
         if !locks_on {
             self.release(txn, effects);
         }
     }
 
-    /// Returns whether a share of a one-round commit depends on a key that may expire before the other
-    /// shares run.
+    /// Returns whether a part of a one-round commit depends on a key that may expire before the
+    /// other parts run.
     fn needs_timestamp(&mut self, prepare: &Prepare, now: Now) -> bool {
         let Prepared::Share(share) = &prepare.work else { return false };
         if prepare.checked.is_some() || prepare.participants.len() < 2 {
             return false;
         }
-        let stamp = self.stamp(now);
+        let stamp = self.timestamp(now);
         let Some(held) = self.held.get(&prepare.txn) else { return false };
         let tables = self.replica.tables();
-        let expires_soon = |claim: &Claim| match &claim.granule {
-            Granule::Key(table, key) if tables.volatile(*table) > 0 => {
+        let expires_soon = |claim: &LockRequest| match &claim.key {
+            LockKey::Key(table, key) if tables.volatile(*table) > 0 => {
                 let next = tables.expiries(*table, key, stamp).next;
-                next.is_some_and(|next| next.0 <= stamp.0.saturating_add(SHARES_APART_MS))
+                next.is_some_and(|next| next.0 <= stamp.0.saturating_add(PART_SPREAD_MAX_MS))
             }
             _ => false,
         };
         // An operation with a constant reply, such as MSET, overwrites its keys without reading them.
         held.claims.iter().any(expires_soon)
-            && (!share.watched.is_empty() || foretell_all::<M>(share.batch.iter()).is_none())
+            && (!share.watched.is_empty() || constant_replies::<M>(share.batch.iter()).is_none())
     }
 
-    /// Proposes a prepare, unless its replies have to be measured first. Tells whether it needs locks
-    /// from now on: that of a sole participant is ordered by the log, as a single operation is.
-    fn file(
+    /// Proposes a prepare, unless its replies may be too large and must be measured first. Returns
+    /// whether the transaction still needs its locks. A single-participant transaction does not,
+    /// because the log orders it like a single operation.
+    fn propose_prepare(
         &mut self,
         mut prepare: Box<Prepare>,
         checked: Option<Millis>,
-        claims: &[Claim],
+        claims: &[LockRequest],
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) -> bool {
-        let (txn, is_sole) = (prepare.txn, prepare.is_sole());
-        if self.is_lengthy(&prepare) {
-            effects.push(PartitionEffect::Coordinator(txn.node, ToCoordinator::Lengthy { txn }));
+        let (txn, is_sole) = (prepare.txn, prepare.is_single_partition());
+        if self.may_exceed_reply_limit(&prepare) {
+            effects
+                .push(PartitionEffect::Coordinator(txn.node, ToCoordinator::LargeReplies { txn }));
             return false;
         }
         prepare.checked = checked;
@@ -327,7 +335,7 @@ impl<M: Machine> Partition<M> {
         !is_sole
     }
 
-    /// Drops a prepare that has not become an intent, and never will.
+    /// Releases the locks and votes no for a prepare that has not become an intent and never will.
     pub(crate) fn vote_against(&mut self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
         self.release(txn, effects);
         self.vote(txn, None, effects);
@@ -351,10 +359,10 @@ impl<M: Machine> Partition<M> {
         effects: &mut Vec<PartitionEffect>,
     ) {
         let Some(journal) = &mut self.journal else { return self.confirm(txn, term, effects) };
-        match journal.certainty(now) {
-            Certainty::Lease => self.confirm(txn, term, effects),
-            Certainty::Asked(asked) => self.deferred.push(Deferred::Confirm(txn, term, asked)),
-            Certainty::None => self.refuse(txn, effects),
+        match journal.read_mode(now) {
+            ReadMode::Lease => self.confirm(txn, term, effects),
+            ReadMode::ReadIndex(asked) => self.deferred.push(Deferred::Confirm(txn, term, asked)),
+            ReadMode::None => self.refuse(txn, effects),
         }
     }
 

@@ -4,8 +4,8 @@ use quorate_batch::Layout;
 use quorate_batch::{Batch, OpCode, OpHead};
 use quorate_store::key_state::KeyState;
 use quorate_store::tables::Access;
-use quorate_txn::protocol::{Granule, Prepared, Share};
-use quorate_txn::share::PrepareHead;
+use quorate_txn::prepared_part::PrepareHead;
+use quorate_txn::protocol::{LockKey, Prepared, TxnPart};
 
 fn head(code: u16) -> OpHead {
     let table = TableIndex::new(3).unwrap();
@@ -24,14 +24,14 @@ fn txn(sequence: u64) -> TxnId {
     TxnId { node: NodeId(2), incarnation: Incarnation(9), sequence, attempt: 3 }
 }
 
-/// A prepare of operations, or of a script's outcome.
-fn prepare(work: Prepared) -> (Prepare, Vec<Claim>) {
-    let granule = Granule::Key(TableIndex::default(), b"key".to_vec());
+/// Builds a prepare for `work`, with its lock requests.
+fn prepare(work: Prepared) -> (Prepare, Vec<LockRequest>) {
+    let key = LockKey::Key(TableIndex::default(), b"key".to_vec());
     let prepare = Prepare {
         txn: txn(4),
         age: Age { time: 1, node: NodeId(2), tie: 3 },
         primary: PartitionId(1),
-        primary_life: Incarnation(5),
+        primary_incarnation: Incarnation(5),
         participants: [PartitionId(1), PartitionId(7)].into_iter().collect(),
         voters: 2,
         checked: None,
@@ -40,14 +40,14 @@ fn prepare(work: Prepared) -> (Prepare, Vec<Claim>) {
         work,
         done_below: 2,
         is_direct: false,
-        is_bundle: false,
+        is_group: false,
     };
-    let whole = Claim { granule: Granule::Whole, access: Access::Read };
-    (prepare, vec![Claim { granule, access: Access::Write }, whole])
+    let whole = LockRequest { key: LockKey::Whole, access: Access::Read };
+    (prepare, vec![LockRequest { key, access: Access::Write }, whole])
 }
 
 fn share() -> Prepared {
-    Prepared::Share(Share { batch: batch(), ..Share::default() })
+    Prepared::Share(TxnPart { batch: batch(), ..TxnPart::default() })
 }
 
 fn images() -> Prepared {
@@ -60,7 +60,7 @@ fn images() -> Prepared {
     Prepared::Images(vec![image])
 }
 
-/// An entry with a section of every kind, and one section more of runs at each end.
+/// Builds an entry with a mix of section kinds, starting and ending with single operations.
 fn sample(writer: &mut EntryWriter) -> Bytes {
     let batch = batch();
     batch.iter().for_each(|op| writer.run(&op));
@@ -69,53 +69,53 @@ fn sample(writer: &mut EntryWriter) -> Bytes {
         let (prepare, claims) = prepare(work);
         writer.prepare(&prepare, &claims);
     }
-    writer.decide(txn(1), Verdict::Abort);
-    writer.decide(txn(2), Verdict::Commit);
+    writer.decide(txn(1), Decision::Abort);
+    writer.decide(txn(2), Decision::Commit);
     writer.applied(&[txn(3), txn(5)], PartitionId(6));
-    writer.began(NodeId(3), Incarnation(8));
+    writer.new_incarnation(NodeId(3), Incarnation(8));
     writer.run(&batch.op(1));
     writer.take(Millis(77))
 }
 
-/// What an entry holds, one line a mutation; an error where it is damaged.
-fn told(entry: &[u8]) -> Result<Vec<String>, Damaged> {
+/// Decodes an entry into one line per mutation. Fails if the entry is corrupt.
+fn decoded(entry: &[u8]) -> Result<Vec<String>, Damaged> {
     let mut entry = Entry::read(entry)?;
     let mut layout = Layout::default();
-    let mut told = vec![format!("at {}", entry.stamp().0)];
+    let mut decoded = vec![format!("at {}", entry.stamp().0)];
     while let Some(section) = entry.next_section()? {
         let runs = match section {
             Section::Runs(runs) => runs,
             Section::Share(share) => {
                 let participants: Vec<PartitionId> = share.participants().collect();
-                let claims: Vec<Claim> = share.claims.iter().map(Claim::from).collect();
-                told.push(format!("{:?} {participants:?} {claims:?}", share.head));
+                let claims: Vec<LockRequest> = share.locks.iter().map(LockRequest::from).collect();
+                decoded.push(format!("{:?} {participants:?} {claims:?}", share.head));
                 assert_eq!(
-                    Runs::read(share.ops_bytes, 0).map(|ops| ops.len()),
+                    EncodedOps::read(share.ops_bytes, 0).map(|ops| ops.len()),
                     Some(share.ops.len())
                 );
                 share.ops
             }
             section => {
-                told.push(format!("{section:?}"));
+                decoded.push(format!("{section:?}"));
                 continue;
             }
         };
-        let ops = runs.lay_out(&mut layout)?;
+        let ops = runs.decode(&mut layout)?;
         assert_eq!(ops.len(), runs.len());
         for op in (0..ops.len()).map(|index| ops.op(index)) {
             let args: Vec<_> = op.args.iter().map(|arg| arg.escape_ascii().to_string()).collect();
-            told.push(format!("{:?} {args:?}", op.head));
+            decoded.push(format!("{:?} {args:?}", op.head));
         }
     }
-    Ok(told)
+    Ok(decoded)
 }
 
 #[test]
-fn an_entry_holds_what_was_written_in_order() {
+fn entry_round_trips_mutations_in_order() {
     let mut writer = EntryWriter::new();
     assert!(writer.is_empty());
     let entry = sample(&mut writer);
-    let told = told(&entry).unwrap();
+    let told = decoded(&entry).unwrap();
     let (one, its_claims) = prepare(share());
     let (prepare, claims) = prepare(images());
     let ops: Vec<String> = batch()
@@ -136,8 +136,8 @@ fn an_entry_holds_what_was_written_in_order() {
         ops[1].clone(),
         ops[2].clone(),
         format!("{:?}", Section::Prepare(Box::new(prepare), claims)),
-        format!("{:?}", Section::Decide(txn(1), Verdict::Abort)),
-        format!("{:?}", Section::Decide(txn(2), Verdict::Commit)),
+        format!("{:?}", Section::Decide(txn(1), Decision::Abort)),
+        format!("{:?}", Section::Decide(txn(2), Decision::Commit)),
         format!("{:?}", Section::Applied(vec![txn(3), txn(5)], PartitionId(6))),
         format!("{:?}", Section::Began(NodeId(3), Incarnation(8))),
         ops[1].clone(),
@@ -146,18 +146,18 @@ fn an_entry_holds_what_was_written_in_order() {
 }
 
 #[test]
-fn a_writer_starts_anew_and_knows_its_size() {
+fn writer_resets_and_reports_its_size() {
     let mut writer = EntryWriter::new();
     let first = sample(&mut writer);
     assert!(writer.is_empty());
-    assert_eq!(told(&writer.take(Millis(5))).unwrap(), ["at 5"]);
+    assert_eq!(decoded(&writer.take(Millis(5))).unwrap(), ["at 5"]);
     assert_eq!(sample(&mut writer), first);
     let batch = batch();
     for count in 1..=3 {
         writer.run(&batch.op(count - 1));
         assert_eq!(writer.mutations(), count);
     }
-    writer.decide(txn(1), Verdict::Abort);
+    writer.decide(txn(1), Decision::Abort);
     writer.run(&batch.op(0));
     let bytes = writer.bytes();
     assert_eq!((writer.mutations(), bytes), (5, writer.take(Millis(1)).len()));
@@ -174,7 +174,7 @@ fn operations_of_several_batches_are_one_section() {
     let mut entry = Entry::read(&entry).unwrap();
     let Some(Section::Runs(runs)) = entry.next_section().unwrap() else { unreachable!() };
     let mut layout = Layout::default();
-    let ops = runs.lay_out(&mut layout).unwrap();
+    let ops = runs.decode(&mut layout).unwrap();
     for (at, index) in [2, 0, 1, 0].into_iter().enumerate() {
         let (one, other) = (ops.op(at), batch.op(index));
         assert_eq!(one.head, other.head);
@@ -191,7 +191,7 @@ fn damaged_entries_are_refused_or_safe_to_read() {
         for flip in [0x01, 0x80, 0xff] {
             let mut damaged = whole.to_vec();
             damaged[at] ^= flip;
-            if let Err(error) = told(&damaged) {
+            if let Err(error) = decoded(&damaged) {
                 assert!(error.at <= whole.len() as u64, "{error}, flipped at {at}");
                 refused += 1;
             }
@@ -199,13 +199,13 @@ fn damaged_entries_are_refused_or_safe_to_read() {
     }
     assert!(refused > whole.len());
     let boundaries: Vec<usize> =
-        (0..=whole.len()).filter(|len| told(&whole[..*len]).is_ok()).collect();
+        (0..=whole.len()).filter(|len| decoded(&whole[..*len]).is_ok()).collect();
     assert_eq!(boundaries.len(), 10, "an entry may end after its prefix and each section");
-    assert_eq!(told(b"").unwrap_err().to_string(), "damaged at byte 0: an entry cut short");
+    assert_eq!(decoded(b"").unwrap_err().to_string(), "damaged at byte 0: an entry cut short");
 }
 
 #[test]
-fn an_entry_says_whether_it_is_to_be_synced() {
+fn entry_carries_its_sync_flag() {
     let mut writer = EntryWriter::new();
     let plain = sample(&mut writer);
     writer.sync();
@@ -213,11 +213,11 @@ fn an_entry_says_whether_it_is_to_be_synced() {
     let next = sample(&mut writer);
     assert_eq!([&plain, &synced, &next].map(|entry| must_sync(entry)), [false, true, false]);
     assert!(!must_sync(b""));
-    assert_eq!(told(&synced), told(&plain));
+    assert_eq!(decoded(&synced), decoded(&plain));
     assert_eq!(plain, next);
 }
 
-/// Logs of before there were events hold states without them.
+/// Key states from logs that predate keyspace events decode with an empty event list.
 #[test]
 fn states_of_older_logs_are_read() {
     #[derive(serde::Serialize)]

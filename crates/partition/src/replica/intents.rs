@@ -1,75 +1,80 @@
-//! Intents: how a prepare becomes one, which keys it keeps, and how it is committed or dropped.
+//! Intents: creating them from prepares, tracking their locked keys, and committing or aborting
+//! them.
 
 use super::{Applied, Outcome, PREFETCHED_OPS, Replica};
 use quorate_base::ids::{Age, Incarnation, Millis, NodeId, PartitionId, TableIndex, TxnId};
-use quorate_base::rules::{Rule, kept};
-use quorate_batch::machine::{AnswerBytes, Machine, Scope, TooMuch, foretell_all, too_long};
-use quorate_batch::runs::Runs;
-use quorate_batch::{Batch, Laid, Op, Replies};
+use quorate_base::rules::{Rule, enabled};
+use quorate_batch::encoded_ops::EncodedOps;
+use quorate_batch::machine::{
+    CostLimit, Scope, StateMachine, TxnReplyBytes, constant_replies, too_long,
+};
+use quorate_batch::{Batch, BatchRef, Op, Replies};
 use quorate_store::key_state::KeyState;
 use quorate_store::tables::Access;
-use quorate_txn::protocol::{Claim, Knowledge, Participants, Prepare, Prepared, Verdict};
-use quorate_txn::share::{ClaimRef, Claims, PackedClaims, PrepareHead};
+use quorate_txn::prepared_part::{LockRequestRef, LockRequests, PackedLockRequests, PrepareHead};
+use quorate_txn::protocol::{Decision, LockRequest, Participants, Prepare, Prepared, TxnStatus};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
-/// Bytes of buffer that are kept for a reply that no client waits for.
-const UNHEARD_BYTES_KEPT: usize = 256;
+/// The capacity in bytes that is retained in the buffer for discarded replies.
+const DISCARDED_REPLY_BYTES_RETAINED: usize = 256;
 
-/// An uncommitted write of a prepared transaction, and the keys it keeps locked.
+/// The uncommitted writes of a prepared transaction, and the keys that it keeps locked.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Intent {
-    /// Its age, for the locks of a new leader.
+    /// The transaction's age, which a new leader needs to restore the locks.
     pub age: Age,
-    /// The participant that answers for the outcome.
+    /// The participant that is responsible for resolving the outcome.
     pub primary: PartitionId,
-    /// All participants, the voters first.
+    /// All participants, with the voters first.
     pub participants: Participants,
-    /// How many of them are voters.
+    /// The number of participants that are voters.
     pub(super) voters: u16,
-    /// The life of the primary's node in which it prepared.
+    /// The incarnation of the primary's node in which the transaction prepared.
     pub primary_life: Incarnation,
-    /// A participant's writes survive a loss of power, so this intent and its end do.
+    /// Whether this intent and its outcome must be synced, because some participant's writes must
+    /// survive a power failure.
     pub synced: bool,
-    /// When it was prepared.
+    /// The timestamp of the prepare.
     pub since: Millis,
-    /// The keys locked, those only read among them.
-    pub(super) claims: PackedClaims,
+    /// The locked keys, including keys that are only read.
+    pub(super) claims: PackedLockRequests,
     pub(super) writes: Writes,
-    /// [`Prepare::is_direct`].
+    /// Whether the participants' leaders exchange votes directly. See [`Prepare::is_direct`].
     #[serde(default)]
     pub is_direct: bool,
 }
 
-/// What a commit does.
+/// The writes that an intent applies when it commits.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Writes {
-    /// A share, as the log has it, run as of the moment of its prepare: its keys do not change in
-    /// between, so it does what it would have done then.
+    /// The encoded operations of a transaction part. They run at the timestamp of the prepare.
+    /// Their keys are locked in between, so the result is the same as if they had run then.
     Share(#[serde(with = "serde_bytes")] Box<[u8]>),
-    /// The outcome of a script.
+    /// The writes that a script has computed.
     Outcome(Vec<Write>),
-    /// Nothing more: it is committed, and the tables show it.
+    /// No writes remain: the intent is committed and already applied to the tables.
     Applied,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Write {
     State(KeyState),
-    /// An operation on the whole partition, run at the commit: its outcome is not a few keys.
+    /// Operations on the whole partition. They run at commit time, because their effect cannot be
+    /// expressed as a few key values.
     Run(Box<Batch>),
 }
 
-impl<M: Machine> Replica<M> {
-    /// Whether an intent locks the key, if only for reading.
+impl<M: StateMachine> Replica<M> {
+    /// Returns whether any intent holds a read or write lock on the key.
     pub(crate) fn locks_key(&self, table: TableIndex, key: &[u8]) -> bool {
         self.locked.may_lock(self.tables.hasher().hash(key))
             && self.intents.unordered().any(|(_, intent)| intent.claims_key((table, key)))
     }
 
-    /// Whether an intent locks what is claimed, in a way that cannot be shared.
-    fn locks(&self, claim: ClaimRef<'_>) -> bool {
+    /// Returns whether any intent holds a lock that conflicts with `claim`.
+    fn locks(&self, claim: LockRequestRef<'_>) -> bool {
         let hasher = self.tables.hasher();
         let may = claim.key.is_none_or(|(_, key)| self.locked.may_lock(hasher.hash(key)));
         let locked =
@@ -92,17 +97,17 @@ impl<M: Machine> Replica<M> {
         Some(intent)
     }
 
-    /// Makes a prepare an intent, stamped as the latest mutation is.
-    pub(super) fn prepare(&mut self, prepare: Prepare, claims: &[Claim]) -> Applied {
+    /// Turns a prepare into an intent, at the timestamp of the latest mutation.
+    pub(super) fn prepare(&mut self, prepare: Prepare, claims: &[LockRequest]) -> Applied {
         let head = PrepareHead::from(&prepare);
-        let claims = PackedClaims::of(claims);
+        let claims = PackedLockRequests::of(claims);
         let writes = match prepare.work {
             Prepared::Share(share) => {
                 let mut bytes = Vec::new();
-                share.batch.write_down(&mut bytes);
+                share.batch.encode(&mut bytes);
                 let participants = prepare.participants.into_iter();
-                let ops = (share.batch.laid(), &bytes[..]);
-                return self.prepare_share(head, participants, claims.borrow(), ops, true);
+                let ops = (share.batch.as_batch_ref(), &bytes[..]);
+                return self.prepare_part(head, participants, claims.borrow(), ops, true);
             }
             Prepared::Images(images) => images.into_iter().map(Write::State).collect(),
             Prepared::Whole(batch, images) => {
@@ -117,18 +122,18 @@ impl<M: Machine> Replica<M> {
         if !self.may_prepare(head, claims.borrow()) {
             return Applied::Refused;
         }
-        self.intend(head, prepare.participants, claims, Writes::Outcome(writes));
+        self.store_intent(head, prepare.participants, claims, Writes::Outcome(writes));
         Applied::Voted(Replies::default())
     }
 
-    /// The same of a share of operations, which come laid out and as they are written. `replies`:
-    /// whether a client waits for theirs.
-    pub(super) fn prepare_share(
+    /// Turns a transaction part made of operations into an intent. The operations are passed both
+    /// decoded and encoded. `replies` is true if a client is waiting for their replies.
+    pub(super) fn prepare_part(
         &mut self,
         head: PrepareHead,
         participants: impl Iterator<Item = PartitionId>,
-        claims: Claims<'_>,
-        (ops, bytes): (Laid<'_>, &[u8]),
+        claims: LockRequests<'_>,
+        (ops, bytes): (BatchRef<'_>, &[u8]),
         replies: bool,
     ) -> Applied {
         if self.intents.contains_key(&head.txn) {
@@ -138,11 +143,11 @@ impl<M: Machine> Replica<M> {
             return Applied::Refused;
         }
         let participants: Participants = participants.collect();
-        let (since, replies) = (self.moment_of(head), replies && head.replies);
+        let (since, replies) = (self.prepare_timestamp(head), replies && head.replies);
         if is_sole(head, &participants) && is_keyed::<M>(ops) {
-            self.finished.finish(head.txn, Verdict::Commit);
+            self.finished.finish(head.txn, Decision::Commit);
             if replies {
-                return Applied::Voted(self.run_share(ops, since));
+                return Applied::Voted(self.run_part(ops, since));
             }
             self.run_writes(ops, since);
             return Applied::Voted(Replies::default());
@@ -150,63 +155,67 @@ impl<M: Machine> Replica<M> {
         let applied = match replies {
             false => Applied::Voted(Replies::default()),
             true if head.is_direct => {
-                foretell_all::<M>(ops.iter()).map_or(Applied::Prepared, Applied::Voted)
+                constant_replies::<M>(ops.iter()).map_or(Applied::Prepared, Applied::Voted)
             }
             true => match self.evaluate(ops, since) {
                 Ok(replies) => Applied::Voted(replies),
-                Err(TooMuch) if head.voters > 0 => Applied::Voted(untold::<M>(ops)),
-                Err(TooMuch) => Applied::TooMuch,
+                Err(CostLimit) if head.voters > 0 => Applied::Voted(too_large_replies::<M>(ops)),
+                Err(CostLimit) => Applied::ReplyTooLarge,
             },
         };
-        self.intend(head, participants, claims.into(), Writes::Share(bytes.into()));
+        self.store_intent(head, participants, claims.into(), Writes::Share(bytes.into()));
         applied
     }
 
-    /// The moment as of which a share runs.
-    fn moment_of(&self, head: PrepareHead) -> Millis {
+    /// Returns the timestamp at which a transaction part runs.
+    fn prepare_timestamp(&self, head: PrepareHead) -> Millis {
         head.checked.map_or(self.stamp, |checked| checked.min(self.stamp))
     }
 
-    /// What an intent that is not applied replies: its keys are locked, so it is what it replied when
-    /// it was prepared.
+    /// Recomputes the replies of an unapplied intent. Its keys are locked, so the replies are the
+    /// same as at prepare time.
     pub(crate) fn replies_of(&mut self, txn: TxnId) -> Replies {
         let share = self.intents.get(&txn).and_then(|intent| match &intent.writes {
-            Writes::Share(bytes) => Some((Runs::read(bytes, 0)?.to_batch().ok()?, intent.since)),
+            Writes::Share(bytes) => {
+                Some((EncodedOps::read(bytes, 0)?.to_batch().ok()?, intent.since))
+            }
             Writes::Outcome(_) | Writes::Applied => None,
         });
         let Some((batch, since)) = share else { return Replies::default() };
-        self.evaluate(batch.laid(), since).unwrap_or_else(|_| untold::<M>(batch.laid()))
+        self.evaluate(batch.as_batch_ref(), since)
+            .unwrap_or_else(|_| too_large_replies::<M>(batch.as_batch_ref()))
     }
 
-    fn may_prepare(&mut self, head: PrepareHead, claims: Claims<'_>) -> bool {
+    fn may_prepare(&mut self, head: PrepareHead, claims: LockRequests<'_>) -> bool {
         let PrepareHead { txn, done_below, .. } = head;
         self.finished.done_below(txn.node, txn.incarnation, done_below);
-        if kept(Rule::LatePreparesAreRefused) && self.finished.is_over(txn) {
+        if enabled(Rule::LatePreparesAreRefused) && self.finished.is_finished(txn) {
             return false;
         }
-        !kept(Rule::LocksAreAuthoritative) || !claims.iter().any(|claim| self.locks(claim))
+        !enabled(Rule::LocksAreAuthoritative) || !claims.iter().any(|claim| self.locks(claim))
     }
 
-    /// Keeps an intent. That of a sole participant is committed with that.
-    fn intend(
+    /// Stores an intent. If this partition is the only participant, commits the writes immediately
+    /// instead.
+    fn store_intent(
         &mut self,
         head: PrepareHead,
         participants: Participants,
-        claims: PackedClaims,
+        claims: PackedLockRequests,
         writes: Writes,
     ) {
-        let PrepareHead { txn, age, primary, primary_life, synced, voters, .. } = head;
-        let since = self.moment_of(head);
+        let PrepareHead { txn, age, primary, primary_incarnation, synced, voters, .. } = head;
+        let since = self.prepare_timestamp(head);
         if is_sole(head, &participants) {
             self.write(writes, since);
-            return self.finished.finish(txn, Verdict::Commit);
+            return self.finished.finish(txn, Decision::Commit);
         }
         let intent = Intent {
             age,
             primary,
             participants,
             voters,
-            primary_life,
+            primary_life: primary_incarnation,
             synced,
             claims,
             since,
@@ -216,46 +225,47 @@ impl<M: Machine> Replica<M> {
         self.add_intent(txn, intent);
     }
 
-    pub(super) fn decide(&mut self, txn: TxnId, verdict: Verdict) -> Applied {
+    pub(super) fn decide(&mut self, txn: TxnId, verdict: Decision) -> Applied {
         let intent = self.intents.get(&txn);
         let has_voted = intent.is_some_and(|intent| intent.voters().contains(&self.id));
-        let verdict = match (verdict, self.knowledge(txn)) {
-            (Verdict::Abort, _) if has_voted && kept(Rule::FirstRecordStands) => {
+        let verdict = match (verdict, self.txn_status(txn)) {
+            (Decision::Abort, _) if has_voted && enabled(Rule::FirstRecordStands) => {
                 return Applied::Refused;
             }
             _ if intent.is_some() => verdict,
-            (Verdict::Commit, _) if !kept(Rule::CommitNeedsIntent) => Verdict::Commit,
-            (_, Some(Knowledge::Committed)) if kept(Rule::FirstDecisionStands) => {
-                return Applied::Stands(Verdict::Commit);
+            (Decision::Commit, _) if !enabled(Rule::CommitNeedsIntent) => Decision::Commit,
+            (_, Some(TxnStatus::Committed)) if enabled(Rule::FirstDecisionStands) => {
+                return Applied::Decided(Decision::Commit);
             }
-            _ => Verdict::Abort,
+            _ => Decision::Abort,
         };
-        self.mark(txn, verdict);
-        Applied::Stands(verdict)
+        self.apply_outcome(txn, verdict);
+        Applied::Decided(verdict)
     }
 
-    /// Ends an attempt whose outcome is certain. False if the tables contradict it, which takes a
-    /// voter that has lost what it had logged.
-    pub(super) fn mark(&mut self, txn: TxnId, verdict: Verdict) -> bool {
+    /// Finishes an attempt whose outcome is certain. Returns false for an abort of an intent that
+    /// is already applied, which can happen only if a voter has lost logged data.
+    pub(super) fn apply_outcome(&mut self, txn: TxnId, verdict: Decision) -> bool {
         self.finished.finish(txn, verdict);
         let Some(intent) = self.take_intent(txn) else { return true };
-        if verdict == Verdict::Abort {
+        if verdict == Decision::Abort {
             return !intent.is_applied();
         }
         self.outcomes
-            .insert(txn, &Outcome { unconfirmed: intent.askers(self.id), since: self.stamp });
+            .insert(txn, &Outcome { unconfirmed: intent.queried_by(self.id), since: self.stamp });
         self.write(intent.writes, intent.since);
         true
     }
 
-    /// Applies the writes of an intent that is known to be committed, ahead of the log.
+    /// Applies the writes of an intent that is known to be committed, before its outcome is logged.
     pub(crate) fn apply_early(&mut self, txn: TxnId) {
         if let Some((writes, since)) = self.take_writes(txn) {
             self.write(writes, since);
         }
     }
 
-    /// The same for a client that waits for the share's replies.
+    /// Applies a committed intent before its outcome is logged, and returns the replies for the
+    /// waiting client.
     pub(crate) fn apply_and_reply(&mut self, txn: TxnId) -> Replies {
         let Some((writes, since)) = self.take_writes(txn) else { return Replies::default() };
         let Writes::Share(bytes) = writes else {
@@ -264,19 +274,21 @@ impl<M: Machine> Replica<M> {
         };
         self.with_ops(&bytes, |replica, ops| {
             if is_keyed::<M>(ops) {
-                return replica.run_share(ops, since);
+                return replica.run_part(ops, since);
             }
-            let replies = replica.evaluate(ops, since).unwrap_or_else(|_| untold::<M>(ops));
+            let replies =
+                replica.evaluate(ops, since).unwrap_or_else(|_| too_large_replies::<M>(ops));
             replica.run_writes(ops, since);
             replies
         })
     }
 
-    /// Leaves an intent without its writes, which run as of the moment that comes with them.
+    /// Removes an intent's writes and returns them with the timestamp at which they must run. The
+    /// intent itself remains.
     fn take_writes(&mut self, txn: TxnId) -> Option<(Writes, Millis)> {
         let intent = self.intents.get_mut(&txn)?;
         let left = match &intent.writes {
-            Writes::Share(bytes) if !kept(Rule::IntentsAreAppliedOnce) => {
+            Writes::Share(bytes) if !enabled(Rule::IntentsAreAppliedOnce) => {
                 Writes::Share(bytes.clone())
             }
             _ => Writes::Applied,
@@ -284,10 +296,11 @@ impl<M: Machine> Replica<M> {
         Some((std::mem::replace(&mut intent.writes, left), intent.since))
     }
 
-    /// Starts the loads of the keys that these intents are about to write, so that their misses overlap.
+    /// Prefetches the keys that these intents are about to write, so that their cache misses
+    /// overlap.
     pub(crate) fn prefetch_intents(&self, txns: impl Iterator<Item = TxnId>) {
         let intents = txns.filter_map(|txn| self.intents.get(&txn));
-        // A leader has applied all that it marks.
+        // A leader has already applied the intents for which it logs commit markers, so stop early.
         let open = intents.take_while(|intent| !intent.is_applied());
         let keys =
             open.flat_map(|intent| intent.claims.borrow().iter()).filter_map(|claim| claim.key);
@@ -300,50 +313,52 @@ impl<M: Machine> Replica<M> {
         hashes.iter().for_each(|(table, hash)| self.tables.prefetch_item(*table, *hash));
     }
 
-    /// For each Coordinator, the attempt below which this log holds no intent and takes no prepare.
-    pub fn floors(&self) -> BTreeMap<NodeId, TxnId> {
+    /// Returns the low watermark for each Coordinator: the attempt below which this log has no
+    /// intent and accepts no prepare.
+    pub fn low_watermarks(&self) -> BTreeMap<NodeId, TxnId> {
         let mut floors = BTreeMap::new();
-        for (&node, finished) in &self.finished.of {
+        for (&node, finished) in &self.finished.by_node {
             let (incarnation, sequence) = (finished.incarnation, finished.below);
             floors.insert(node, TxnId { node, incarnation, sequence, attempt: 0 });
         }
-        for (txn, _) in self.intents.unordered().filter(|_| kept(Rule::FloorsStopAtIntents)) {
+        for (txn, _) in self.intents.unordered().filter(|_| enabled(Rule::WatermarksStopAtIntents))
+        {
             floors.entry(txn.node).and_modify(|floor| *floor = *txn.min(floor));
         }
         floors
     }
 
-    /// Lays the operations of an intent out for `work`.
+    /// Decodes the operations of an intent and passes them to `work`.
     fn with_ops<T: Default>(
         &mut self,
         bytes: &[u8],
-        work: impl FnOnce(&mut Self, Laid<'_>) -> T,
+        work: impl FnOnce(&mut Self, BatchRef<'_>) -> T,
     ) -> T {
         let mut layout = std::mem::take(&mut self.layout);
-        let ops = Runs::read(bytes, 0).and_then(|runs| runs.lay_out(&mut layout).ok());
+        let ops = EncodedOps::read(bytes, 0).and_then(|runs| runs.decode(&mut layout).ok());
         assert!(ops.is_some(), "an intent holds what was read when it was prepared");
         let result = ops.map(|ops| work(self, ops)).unwrap_or_default();
         self.layout = layout;
         result
     }
 
-    /// Runs a share that is committed, for a client that waits.
-    fn run_share(&mut self, ops: Laid<'_>, stamp: Millis) -> Replies {
-        let (mut replies, mut answered) = (Replies::default(), AnswerBytes::default());
+    /// Runs a committed transaction part and returns its replies for the waiting client.
+    fn run_part(&mut self, ops: BatchRef<'_>, stamp: Millis) -> Replies {
+        let (mut replies, mut answered) = (Replies::default(), TxnReplyBytes::default());
         let mut rest = ops.iter();
         while let Some(op) = rest.next() {
             self.tables.begin(stamp, M::access(op.head.code));
             M::run(&op, &mut self.tables, stamp, &mut replies.bytes);
             if answered.end(&mut replies).is_err() {
                 rest.for_each(|op| self.run_write(&op, stamp));
-                return untold::<M>(ops);
+                return too_large_replies::<M>(ops);
             }
         }
         replies
     }
 
-    /// Runs what operations write, their replies long given.
-    fn run_writes(&mut self, ops: Laid<'_>, stamp: Millis) {
+    /// Runs only the writes among `ops` and discards their replies, which were sent earlier.
+    fn run_writes(&mut self, ops: BatchRef<'_>, stamp: Millis) {
         self.prefetch(ops, 0);
         ops.iter().for_each(|op| self.run_write(&op, stamp));
     }
@@ -351,13 +366,14 @@ impl<M: Machine> Replica<M> {
     fn run_write(&mut self, op: &Op<'_>, stamp: Millis) {
         if M::access(op.head.code) == Access::Write {
             self.tables.begin(stamp, Access::Write);
-            M::run(op, &mut self.tables, stamp, &mut self.unheard);
-            self.unheard.clear();
-            self.unheard.shrink_to(UNHEARD_BYTES_KEPT);
+            M::run(op, &mut self.tables, stamp, &mut self.discarded_reply);
+            self.discarded_reply.clear();
+            self.discarded_reply.shrink_to(DISCARDED_REPLY_BYTES_RETAINED);
         }
     }
 
-    /// Changes the tables as a commit does, as of its prepare: replicas do it at different times.
+    /// Applies committed writes at the timestamp of their prepare, because replicas reach the
+    /// commit at different times.
     fn write(&mut self, writes: Writes, since: Millis) {
         match writes {
             Writes::Share(bytes) => {
@@ -370,7 +386,7 @@ impl<M: Machine> Replica<M> {
                             self.tables.begin(since, Access::Write);
                             self.tables.install(image);
                         }
-                        Write::Run(batch) => self.run_writes(batch.laid(), since),
+                        Write::Run(batch) => self.run_writes(batch.as_batch_ref(), since),
                     }
                 }
             }
@@ -379,19 +395,20 @@ impl<M: Machine> Replica<M> {
     }
 }
 
-/// [`Prepare::is_sole`], of one that is read from the log.
+/// Evaluates [`Prepare::is_single_partition`] for a prepare that was read from the log.
 fn is_sole(head: PrepareHead, participants: &[PartitionId]) -> bool {
     head.voters == 1 && participants.len() == 1
 }
 
-/// Whether a share can reply as it runs. What looks at a whole partition replies as of before the
-/// share, so that is rehearsed.
-fn is_keyed<M: Machine>(ops: Laid<'_>) -> bool {
+/// Returns whether all operations act on named keys, so that replies can be produced while the part
+/// is applied. A whole-partition read must see the state before the part, which requires a dry run.
+fn is_keyed<M: StateMachine>(ops: BatchRef<'_>) -> bool {
     ops.heads(0, ops.len()).all(|op| M::scope(op.code) == Scope::Keys)
 }
 
-/// In the place of replies that have turned out too long when the vote could not be taken back.
-fn untold<M: Machine>(ops: Laid<'_>) -> Replies {
+/// Returns error replies to replace replies that proved too large after the vote had become
+/// irrevocable.
+fn too_large_replies<M: StateMachine>(ops: BatchRef<'_>) -> Replies {
     let mut replies = Replies::default();
     for op in ops.iter() {
         M::refuse(&too_long::<M>(op.head), &mut replies.bytes);
@@ -401,37 +418,42 @@ fn untold<M: Machine>(ops: Laid<'_>) -> Replies {
 }
 
 impl Intent {
-    /// The participants whose prepares commit it; none if a decision does.
+    /// Returns the participants whose logged prepares commit the transaction. Empty if the
+    /// primary's decision commits it.
     pub fn voters(&self) -> &[PartitionId] {
         self.participants.get(..usize::from(self.voters)).unwrap_or(&self.participants)
     }
 
-    /// Whether it is committed and the tables show it, though the log does not say so yet.
+    /// Returns whether the intent is committed and applied to the tables, although its outcome is
+    /// not logged yet.
     pub(crate) fn is_applied(&self) -> bool {
         matches!(self.writes, Writes::Applied)
     }
 
-    /// The participants that may ask `own` for the outcome: all ask the primary, and that asks the
-    /// voters.
-    fn askers(&self, own: PartitionId) -> Participants {
-        if own == self.primary && kept(Rule::OutcomesAreRemembered) {
+    /// Returns the participants that may query `own` for the outcome. Every participant may query
+    /// the primary, and the primary may poll the voters.
+    fn queried_by(&self, own: PartitionId) -> Participants {
+        if own == self.primary && enabled(Rule::OutcomesAreRemembered) {
             return self.participants.iter().copied().filter(|id| *id != own).collect();
         }
         let is_polled = own != self.primary && self.voters().contains(&own);
-        Participants::from_iter((is_polled && kept(Rule::VotersRemember)).then_some(self.primary))
+        Participants::from_iter(
+            (is_polled && enabled(Rule::VotersRemember)).then_some(self.primary),
+        )
     }
 
-    /// The participants that `own` may ask, and that remember a commit for it.
-    pub(crate) fn asked_by(&self, own: PartitionId) -> Participants {
+    /// Returns the participants that `own` may query for the outcome. They retain a commit until
+    /// `own` confirms it.
+    pub(crate) fn query_targets(&self, own: PartitionId) -> Participants {
         match own == self.primary {
             true => self.voters().iter().copied().filter(|id| *id != own).collect(),
             false => Participants::from_slice(&[self.primary]),
         }
     }
 
-    /// The keys locked, those only read among them.
-    pub fn claims(&self) -> Vec<Claim> {
-        self.claims.borrow().iter().map(Claim::from).collect()
+    /// Returns the locked keys, including keys that are only read.
+    pub fn claims(&self) -> Vec<LockRequest> {
+        self.claims.borrow().iter().map(LockRequest::from).collect()
     }
 
     fn claims_key(&self, (table, key): (TableIndex, &[u8])) -> bool {

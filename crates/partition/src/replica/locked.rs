@@ -1,22 +1,22 @@
-//! Which keys intents lock, by hash.
+//! An index of the keys that intents lock, by hash.
 
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 use quorate_store::tables::KeyHasher;
-use quorate_txn::share::Claims;
+use quorate_txn::prepared_part::LockRequests;
 
-/// What intents lock, to tell at once of most operations that no intent is in their way.
-/// Looked up by hash only: no order of it is ever seen.
+/// A filter that quickly shows that most operations conflict with no intent. It is only queried by
+/// hash, so the map's iteration order is never observable.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Locked {
-    /// How many intents lock everything.
+pub(super) struct LockedHashes {
+    /// The number of intent locks on the whole partition.
     whole: usize,
-    /// How many claims there are on keys with this hash.
+    /// The number of intent locks for each key hash.
     keys: HashMap<u64, usize, foldhash::fast::FixedState>,
 }
 
-impl Locked {
-    pub(super) fn lock(&mut self, claims: Claims<'_>, hasher: KeyHasher) {
+impl LockedHashes {
+    pub(super) fn lock(&mut self, claims: LockRequests<'_>, hasher: KeyHasher) {
         for claim in claims.iter() {
             match claim.key {
                 None => self.whole += 1,
@@ -25,7 +25,7 @@ impl Locked {
         }
     }
 
-    pub(super) fn unlock(&mut self, claims: Claims<'_>, hasher: KeyHasher) {
+    pub(super) fn unlock(&mut self, claims: LockRequests<'_>, hasher: KeyHasher) {
         for claim in claims.iter() {
             let Some((_, key)) = claim.key else {
                 self.whole -= 1;
@@ -40,7 +40,7 @@ impl Locked {
         }
     }
 
-    /// Whether an intent may lock the key.
+    /// Returns whether an intent may lock the key with this hash. False positives are possible.
     #[inline]
     pub(super) fn may_lock(&self, hash: u64) -> bool {
         self.whole > 0 || !self.keys.is_empty() && self.keys.contains_key(&hash)

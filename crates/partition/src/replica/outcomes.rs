@@ -1,7 +1,8 @@
-//! Commits that other participants may still ask about.
+//! Commits that are retained because other participants may still query them.
 //!
-//! They are queued by Coordinator and by the participant that may ask. That participant confirms them
-//! by a *floor*: an attempt below which its log holds no intent of that Coordinator, and never will.
+//! Commits are queued by Coordinator and by the participant that may query them. That participant
+//! confirms them with a *low watermark*: an attempt below which its log has no intent of that
+//! Coordinator and never will.
 
 use quorate_base::ids::{Millis, NodeId, PartitionId, TxnId};
 use quorate_txn::maps::SortedQueue;
@@ -10,50 +11,51 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-/// One of them, as a snapshot holds it.
+/// A retained commit, in the form that a snapshot stores.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Outcome {
-    /// Participants that have not confirmed.
+    /// The participants that have not confirmed the commit.
     pub unconfirmed: Participants,
-    /// When it was logged.
+    /// The timestamp at which the commit was logged.
     pub since: Millis,
 }
 
 type CommitQueue = SortedQueue<TxnId, Millis>;
 
-/// All of them. No queue is empty.
+/// The retained commits, queued by Coordinator node and unconfirmed participant. Empty queues are
+/// removed.
 #[derive(Debug, Default)]
 pub struct Outcomes(BTreeMap<(NodeId, PartitionId), CommitQueue>);
 
 impl Outcomes {
-    /// How many confirmations are missing.
+    /// Returns the number of missing confirmations.
     pub fn len(&self) -> usize {
         self.0.values().map(SortedQueue::len).sum()
     }
 
-    /// Whether none is.
+    /// Returns whether all commits are confirmed.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether a commit is remembered.
+    /// Returns whether this commit is retained.
     pub fn contains(&self, txn: TxnId) -> bool {
         let of_it = (txn.node, PartitionId(0))..=(txn.node, PartitionId(u16::MAX));
         self.0.range(of_it).any(|(_, queue)| queue.get(txn).is_some())
     }
 
-    /// Whether it is remembered for this participant.
+    /// Returns whether `asker` has yet to confirm this commit.
     pub fn awaits(&self, txn: TxnId, asker: PartitionId) -> bool {
         self.0.get(&(txn.node, asker)).is_some_and(|queue| queue.get(txn).is_some())
     }
 
-    /// Each missing confirmation: of which commit, from whom, and since when.
+    /// Returns the transaction, participant and commit timestamp of each missing confirmation.
     pub(crate) fn unconfirmed(&self) -> impl Iterator<Item = (TxnId, PartitionId, Millis)> {
         let queues = self.0.iter();
         queues.flat_map(|((_, asker), queue)| queue.iter().map(|(txn, at)| (txn, *asker, at)))
     }
 
-    /// The same, gathered by commit.
+    /// Returns the missing confirmations, grouped by transaction.
     pub(crate) fn by_commit(&self) -> BTreeMap<TxnId, Outcome> {
         let mut all = BTreeMap::new();
         for (txn, asker, since) in self.unconfirmed() {

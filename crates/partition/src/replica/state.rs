@@ -1,18 +1,19 @@
-//! A replica's state as a whole: written to a snapshot, restored from one, compared.
+//! Operations on a replica's entire state: writing a snapshot, restoring one, and comparing
+//! replicas.
 
-use super::ends::Finished;
+use super::finished::CoordinatorHistory;
 use super::intents::{Write, Writes};
 use super::{Intent, Outcome, Replica};
 use crate::snapshot::{self, SnapshotHead};
 use quorate_base::ids::{NodeId, STORED_TABLES, TableIndex, TxnId};
-use quorate_batch::machine::Machine;
-use quorate_batch::runs::Runs;
+use quorate_batch::encoded_ops::EncodedOps;
+use quorate_batch::machine::StateMachine;
 use quorate_store::pages;
 use quorate_store::tables::Tables;
 
-impl<M: Machine> Replica<M> {
-    /// Begins a snapshot of the replica as it is now, and appends the beginning of its stream to
-    /// `out`. One that is under way is given up.
+impl<M: StateMachine> Replica<M> {
+    /// Starts a snapshot of the current state and appends the start of its stream to `out`. Any
+    /// snapshot in progress is abandoned.
     pub fn begin_snapshot(&mut self, out: &mut Vec<u8>) {
         let mut items = [0; STORED_TABLES];
         for table in TableIndex::stored() {
@@ -21,7 +22,7 @@ impl<M: Machine> Replica<M> {
         snapshot::put_head(out, &SnapshotHead { partition: self.id, stamp: self.stamp, items });
         self.intents.iter().for_each(|intent| snapshot::put_intent(out, &intent));
         self.outcomes.by_commit().iter().for_each(|outcome| snapshot::put_outcome(out, &outcome));
-        self.finished.of.iter().for_each(|ends| snapshot::put_ends(out, &ends));
+        self.finished.by_node.iter().for_each(|ends| snapshot::put_finished(out, &ends));
         if let Some(copy) = self.tables.eventual() {
             copy.progress.put_block(out);
         }
@@ -29,8 +30,8 @@ impl<M: Machine> Replica<M> {
         self.snapshot = Some(items.iter().sum());
     }
 
-    /// Appends some more of the stream, about `budget` bytes; false once it is complete. The
-    /// replica may change in between as it likes.
+    /// Appends about `budget` more bytes of the snapshot to `out`. Returns false once the stream is
+    /// complete. The replica may be modified between calls.
     pub fn snapshot_step(&mut self, out: &mut Vec<u8>, budget: usize) -> bool {
         let Some(items) = self.snapshot else { return false };
         if self.tables.snapshot_step(out, budget) {
@@ -41,24 +42,25 @@ impl<M: Machine> Replica<M> {
         false
     }
 
-    /// Gives up the snapshot, if one is under way.
+    /// Abandons the snapshot in progress, if any.
     pub(crate) fn abandon_snapshot(&mut self) {
         self.tables.abandon_snapshot();
         self.snapshot = None;
     }
 
-    /// Whether a snapshot is under way.
+    /// Returns whether a snapshot is in progress.
     #[cfg(test)]
     pub(crate) fn is_in_snapshot(&self) -> bool {
         self.snapshot.is_some()
     }
 
-    /// If a backup's copy is under way: whether it was pulled from since this was last asked.
+    /// Returns whether a client has read from the backup since the last call, or `None` if no
+    /// backup is in progress.
     pub(crate) fn backup_was_pulled(&mut self) -> Option<bool> {
         self.tables.backup_was_pulled()
     }
 
-    /// Gives up the backup's copy, if there is one.
+    /// Abandons the backup in progress, if any.
     pub(crate) fn abandon_backup(&mut self) {
         self.tables.abandon_backup();
     }
@@ -74,7 +76,8 @@ impl<M: Machine> Replica<M> {
         let (txn, intent): (TxnId, Intent) = pages::read_value(content)?;
         let known = match &intent.writes {
             Writes::Share(bytes) => {
-                let ops = Runs::read(bytes, 0).and_then(|runs| runs.lay_out(&mut self.layout).ok());
+                let ops =
+                    EncodedOps::read(bytes, 0).and_then(|runs| runs.decode(&mut self.layout).ok());
                 ops.is_some_and(|ops| M::knows_all(ops.heads(0, ops.len())))
             }
             Writes::Applied => true,
@@ -99,9 +102,9 @@ impl<M: Machine> Replica<M> {
         Ok(())
     }
 
-    pub(crate) fn restore_ends(&mut self, content: &[u8]) -> Result<(), String> {
-        let (node, ends): (NodeId, Finished) = pages::read_value(content)?;
-        match self.finished.of.insert(node, ends) {
+    pub(crate) fn restore_finished(&mut self, content: &[u8]) -> Result<(), String> {
+        let (node, ends): (NodeId, CoordinatorHistory) = pages::read_value(content)?;
+        match self.finished.by_node.insert(node, ends) {
             None => Ok(()),
             Some(_) => Err(format!("the ends of node {node} twice")),
         }
@@ -116,22 +119,22 @@ impl<M: Machine> Replica<M> {
         &mut self.tables
     }
 
-    /// A number that tells replicas apart which do not hold the same: equal for all that have
-    /// applied the same log, however they came by it, and no intent ahead of it. Takes time for
-    /// every item.
+    /// Returns a hash of the replicated state, in time linear in the number of items.
     ///
-    /// What may differ is left out: when items were used last.
+    /// Replicas that have applied the same log have equal digests, whether or not they were
+    /// restored from a snapshot, provided that none has applied an intent early. Last-access times
+    /// are excluded because they may differ.
     pub fn digest(&self) -> u64 {
         let hasher = self.tables.hasher();
         let mut digest: u64 = 0;
         self.describe(&mut |line| {
-            // Added up, so that the order in which items are met does not matter.
+            // Addition makes the digest independent of iteration order.
             digest = digest.wrapping_add(hasher.hash(line));
         });
         digest
     }
 
-    /// Shows all that a replica is to have alike with others, a line for each thing.
+    /// Calls `show` with one line for each element of the state that must be equal on all replicas.
     fn describe(&self, show: &mut dyn FnMut(&[u8])) {
         show(format!("partition {} stamp {}", self.id, self.stamp.0).as_bytes());
         for (txn, intent) in self.intents.iter() {
@@ -147,7 +150,9 @@ impl<M: Machine> Replica<M> {
         for (txn, Outcome { unconfirmed, since }) in self.outcomes.by_commit() {
             show(format!("outcome {txn} {unconfirmed:?} {since:?}").as_bytes());
         }
-        for (node, Finished { incarnation, below, ended, earlier }) in &self.finished.of {
+        for (node, CoordinatorHistory { incarnation, below, ended, earlier }) in
+            &self.finished.by_node
+        {
             show(format!("ends {node} {incarnation:?} {below} {ended:?} {earlier:?}").as_bytes());
         }
         let hasher = self.tables.hasher();
@@ -165,7 +170,8 @@ impl<M: Machine> Replica<M> {
         }
     }
 
-    /// All that [`Replica::digest`] is about, to be read by people and compared by tests.
+    /// Returns the state that [`Replica::digest`] covers as sorted lines of text, for debugging and
+    /// tests.
     pub fn dump(&self) -> Vec<String> {
         let mut lines = Vec::new();
         self.describe(&mut |line| lines.push(line.escape_ascii().to_string()));

@@ -1,12 +1,13 @@
-//! Two replicas of one log are alike, whatever each of them is asked beside it.
+//! Tests that two replicas of one log have the same state, regardless of the local reads that each
+//! serves.
 
 use super::*;
 use crate::record::EntryWriter;
 use bytes::Bytes;
 use quorate_base::ids::Age;
-use quorate_batch::{Batch, OpCode, OpHead, Part};
+use quorate_batch::{Batch, OpCode, OpHead, OpResult};
 use quorate_commands::Redis;
-use quorate_txn::protocol::{Lock, Mode, Prepared, Share, ToPartition};
+use quorate_txn::protocol::{Lock, Mode, Prepared, ToPartition, TxnPart};
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng, SeedableRng};
 use std::collections::BTreeSet;
@@ -30,9 +31,9 @@ pub(crate) fn code(name: &str) -> OpCode {
     found.unwrap_or_else(|| panic!("no command {name}"))
 }
 
-/// A log that is made up as it goes: entries of everything there is, from one seed.
-pub(crate) struct Story {
-    pub dice: ChaCha8Rng,
+/// A seeded generator of random log entries with a wide mix of mutations.
+pub(crate) struct LogGenerator {
+    pub rng: ChaCha8Rng,
     writer: EntryWriter,
     stamp: Millis,
     sequence: u64,
@@ -40,10 +41,10 @@ pub(crate) struct Story {
     keys: u64,
 }
 
-impl Story {
-    pub(crate) fn new(seed: u64, keys: u64) -> Story {
-        Story {
-            dice: ChaCha8Rng::seed_from_u64(seed),
+impl LogGenerator {
+    pub(crate) fn new(seed: u64, keys: u64) -> LogGenerator {
+        LogGenerator {
+            rng: ChaCha8Rng::seed_from_u64(seed),
             writer: EntryWriter::new(),
             stamp: Millis(1_000_000),
             sequence: 0,
@@ -52,25 +53,25 @@ impl Story {
         }
     }
 
-    pub(crate) fn roll(&mut self, sides: u64) -> u64 {
-        self.dice.next_u64() % sides
+    pub(crate) fn random_below(&mut self, sides: u64) -> u64 {
+        self.rng.next_u64() % sides
     }
 
     fn key(&mut self) -> Vec<u8> {
-        format!("key:{}", self.roll(self.keys)).into_bytes()
+        format!("key:{}", self.random_below(self.keys)).into_bytes()
     }
 
     fn value(&mut self) -> Vec<u8> {
-        let len = match self.roll(50) {
-            0 => 2_000 + self.roll(200),
-            1 => 5_000 + self.roll(50_000),
-            _ => self.roll(100),
+        let len = match self.random_below(50) {
+            0 => 2_000 + self.random_below(200),
+            1 => 5_000 + self.random_below(50_000),
+            _ => self.random_below(100),
         };
-        vec![self.roll(256) as u8; len as usize]
+        vec![self.random_below(256) as u8; len as usize]
     }
 
     fn table(&mut self) -> TableIndex {
-        TableIndex::new(u8::from(self.roll(4) == 0)).unwrap()
+        TableIndex::new(u8::from(self.random_below(4) == 0)).unwrap()
     }
 
     fn push(&mut self, batch: &mut Batch, name: &str, args: &[&[u8]]) {
@@ -84,14 +85,14 @@ impl Story {
         batch.push(head, args.iter().copied());
     }
 
-    /// One operation on a key or, seldom, on everything.
+    /// Generates one operation on a key or, rarely, on the whole partition.
     pub(crate) fn op(&mut self) -> Batch {
         let (key, value) = (self.key(), self.value());
         let number = |number: u64| number.to_string().into_bytes();
-        let later = number(1 + self.roll(3_000));
-        let (offset, digit) = (number(self.roll(200)), number(self.roll(9)));
+        let later = number(1 + self.random_below(3_000));
+        let (offset, digit) = (number(self.random_below(200)), number(self.random_below(9)));
         let mut batch = Batch::new();
-        let (name, args): (&str, Vec<&[u8]>) = match self.roll(1_000) {
+        let (name, args): (&str, Vec<&[u8]>) = match self.random_below(1_000) {
             0 => ("flushdb", vec![]),
             1..3 => ("swapdb", vec![b"0", b"1"]),
             3 => ("flushall", vec![]),
@@ -114,10 +115,10 @@ impl Story {
 
     fn prepare(&mut self) {
         self.sequence += 1;
-        let node = NodeId(1 + self.roll(3) as u16);
+        let node = NodeId(1 + self.random_below(3) as u16);
         let txn = TxnId { node, incarnation: Incarnation(1), sequence: self.sequence, attempt: 1 };
         let mut batch = Batch::new();
-        for _ in 0..1 + self.roll(3) {
+        for _ in 0..1 + self.random_below(3) {
             let op = self.op();
             op.iter().for_each(|op| batch.push_op(&op));
         }
@@ -125,61 +126,65 @@ impl Story {
         for op in batch.iter() {
             let access = Redis::access(op.head.code);
             if Redis::scope(op.head.code) != Scope::Keys {
-                claims.push(Claim { granule: Granule::Whole, access });
+                claims.push(LockRequest { key: LockKey::Whole, access });
             }
             Redis::keys(&op, &mut |table, key| {
-                claims.push(Claim { granule: Granule::Key(table, key.to_vec()), access });
+                claims.push(LockRequest { key: LockKey::Key(table, key.to_vec()), access });
             });
         }
-        let primary = PartitionId(ID.0 + self.roll(2) as u16);
+        let primary = PartitionId(ID.0 + self.random_below(2) as u16);
         let prepare = Prepare {
             txn,
             age: Age { time: self.sequence, node, tie: 0 },
             primary,
-            primary_life: Incarnation(1),
+            primary_incarnation: Incarnation(1),
             participants: [ID, PartitionId(ID.0 + 1)].into_iter().collect(),
             voters: 0,
             checked: None,
             synced: false,
             term: None,
-            work: Prepared::Share(Share { batch, ..Share::default() }),
-            done_below: self.sequence.saturating_sub(20 + self.roll(20)),
+            work: Prepared::Share(TxnPart { batch, ..TxnPart::default() }),
+            done_below: self.sequence.saturating_sub(20 + self.random_below(20)),
             is_direct: false,
-            is_bundle: false,
+            is_group: false,
         };
         self.writer.prepare(&prepare, &claims);
         self.open.push(txn);
     }
 
-    /// The next entry of the log.
+    /// Generates the next log entry.
     pub(crate) fn entry(&mut self) -> Bytes {
-        self.stamp.0 += self.roll(20);
-        for _ in 0..1 + self.roll(12) {
-            let open = (!self.open.is_empty()).then(|| self.roll(self.open.len() as u64) as usize);
-            match (self.roll(40), open) {
+        self.stamp.0 += self.random_below(20);
+        for _ in 0..1 + self.random_below(12) {
+            let open =
+                (!self.open.is_empty()).then(|| self.random_below(self.open.len() as u64) as usize);
+            match (self.random_below(40), open) {
                 (0, _) => {
                     let (table, key) = (self.table(), self.key());
                     self.writer.expire(table, &key);
                 }
                 (1, _) if self.open.len() < 6 => self.prepare(),
                 (2..5, Some(open)) => {
-                    let verdict = if self.roll(4) == 0 { Verdict::Abort } else { Verdict::Commit };
+                    let verdict =
+                        if self.random_below(4) == 0 { Decision::Abort } else { Decision::Commit };
                     self.writer.decide(self.open[open], verdict);
-                    if self.roll(3) > 0 {
+                    if self.random_below(3) > 0 {
                         self.open.swap_remove(open);
                     }
                 }
                 (5, Some(open)) => {
                     self.writer.applied(&[self.open[open]], PartitionId(ID.0 + 1));
                 }
-                (6, _) if self.roll(30) == 0 => self.writer.began(NodeId(3), Incarnation(2)),
+                (6, _) if self.random_below(30) == 0 => {
+                    self.writer.new_incarnation(NodeId(3), Incarnation(2))
+                }
                 _ => self.op().iter().for_each(|op| self.writer.run(&op)),
             }
         }
         self.writer.take(self.stamp)
     }
 
-    /// An entry that gives `many` keys a value.
+    /// Generates an entry that sets `many` keys.
     pub(crate) fn bulk(&mut self, many: u64) -> Bytes {
         for number in 0..many {
             let (key, value) = (format!("key:{number}").into_bytes(), self.value());
@@ -190,34 +195,34 @@ impl Story {
         self.writer.take(self.stamp)
     }
 
-    /// What only a leader does, between entries.
+    /// Performs random leader-only actions that must not affect the replicated state.
     pub(crate) fn local(&mut self, replica: &mut Replica<Redis>) {
-        let stamp = Millis(replica.stamped().0.max(self.stamp.0) + self.roll(5_000));
-        for _ in 0..self.roll(6) {
+        let stamp = Millis(replica.last_timestamp().0.max(self.stamp.0) + self.random_below(5_000));
+        for _ in 0..self.random_below(6) {
             let op = self.op();
             if Redis::access(op.head(0).code) == Access::Read {
                 replica.read(&op.op(0), stamp, &mut Vec::new());
             }
             let (table, key) = (self.table(), self.key());
-            let granule = Granule::Key(table, key);
-            replica.images(&[Claim { granule, access: Access::Read }], stamp);
+            let granule = LockKey::Key(table, key);
+            replica.key_snapshots(&[LockRequest { key: granule, access: Access::Read }], stamp);
         }
         replica.sweep(TableIndex::default(), 0, 100, stamp);
         replica.expired();
-        replica.done_below(NodeId(1 + self.roll(3) as u16), Incarnation(1), self.sequence);
-        replica.watch_from(Incarnation(self.roll(9)));
+        replica.done_below(NodeId(1 + self.random_below(3) as u16), Incarnation(1), self.sequence);
+        replica.reset_watches(Incarnation(self.random_below(9)));
     }
 }
 
 #[test]
-fn replicas_of_one_log_are_alike_whatever_they_are_asked() {
+fn local_reads_do_not_make_replicas_diverge() {
     for seed in 0..30 {
-        let mut story = Story::new(seed, 300);
+        let mut generator = LogGenerator::new(seed, 300);
         let (mut leader, mut follower) = (replica(), replica());
-        let (mut led, mut followed) = (AppliedAnswers::default(), AppliedAnswers::default());
+        let (mut led, mut followed) = (ApplyResults::default(), ApplyResults::default());
         for _ in 0..300 {
-            let entry = story.entry();
-            story.local(&mut leader);
+            let entry = generator.entry();
+            generator.local(&mut leader);
             leader.apply_entry(&entry, true, &mut led).unwrap();
             follower.apply_entry(&entry, false, &mut followed).unwrap();
             assert!(followed.replies.is_empty());
@@ -226,18 +231,18 @@ fn replicas_of_one_log_are_alike_whatever_they_are_asked() {
         assert_eq!(leader.dump(), follower.dump(), "seed {seed}");
         assert_eq!(leader.digest(), follower.digest());
         assert_eq!(leader.locked, follower.locked);
-        assert_eq!(leader.stamped(), follower.stamped());
+        assert_eq!(leader.last_timestamp(), follower.last_timestamp());
     }
 }
 
 #[test]
-fn a_digest_tells_replicas_apart() {
-    let mut story = Story::new(1, 300);
+fn digest_distinguishes_different_states() {
+    let mut generator = LogGenerator::new(1, 300);
     let mut replica = replica();
-    let mut answers = AppliedAnswers::default();
+    let mut answers = ApplyResults::default();
     let mut digests = BTreeSet::new();
     for _ in 0..100 {
-        replica.apply_entry(&story.bulk(1), false, &mut answers).unwrap();
+        replica.apply_entry(&generator.bulk(1), false, &mut answers).unwrap();
         digests.insert(replica.digest());
     }
     assert!(digests.len() > 90, "{}", digests.len());
@@ -257,12 +262,12 @@ fn single(name: &str, args: &[&str]) -> Batch {
     batch
 }
 
-fn share(batch: Batch, sequence: u64, done_below: u64) -> (Prepare, Vec<Claim>) {
+fn share(batch: Batch, sequence: u64, done_below: u64) -> (Prepare, Vec<LockRequest>) {
     let mut claims = Vec::new();
     for op in batch.iter() {
         Redis::keys(&op, &mut |table, key| {
-            let granule = Granule::Key(table, key.to_vec());
-            claims.push(Claim { granule, access: Redis::access(op.head.code) });
+            let granule = LockKey::Key(table, key.to_vec());
+            claims.push(LockRequest { key: granule, access: Redis::access(op.head.code) });
         });
     }
     let txn = TxnId { node: NodeId(1), incarnation: Incarnation(5), sequence, attempt: 1 };
@@ -270,43 +275,43 @@ fn share(batch: Batch, sequence: u64, done_below: u64) -> (Prepare, Vec<Claim>) 
         txn,
         age: Age { time: sequence, node: NodeId(1), tie: 0 },
         primary: ID,
-        primary_life: Incarnation(1),
+        primary_incarnation: Incarnation(1),
         participants: [ID, PartitionId(9)].into_iter().collect(),
         voters: 0,
         checked: None,
         synced: false,
         term: None,
-        work: Prepared::Share(Share { batch, ..Share::default() }),
+        work: Prepared::Share(TxnPart { batch, ..TxnPart::default() }),
         done_below,
         is_direct: false,
-        is_bundle: false,
+        is_group: false,
     };
     (prepare, claims)
 }
 
-/// An error says that nothing was executed only where nothing was.
+/// An error may claim that an operation was not executed only if that is true.
 #[test]
-fn a_write_whose_reply_is_too_long_is_not_taken_for_refused() {
+fn write_with_oversized_reply_is_not_reported_as_rejected() {
     let mut replica = replica();
     let mut writer = EntryWriter::new();
     for (name, args) in [("set", &["a", "1"][..]), ("get", &["a"]), ("getset", &["a", "2"])] {
         writer.run(&single(name, args).op(0));
     }
-    let mut answers = AppliedAnswers { waiting: REPLIES_BYTES_MAX, ..AppliedAnswers::default() };
+    let mut answers = ApplyResults { waiting: REPLIES_BYTES_MAX, ..ApplyResults::default() };
     replica.apply_entry(&writer.take(Millis(5)), true, &mut answers).unwrap();
     let untold = "-UNKNOWN the write was applied, and its reply is too long to be given\r\n";
     assert_eq!(answers.replies.get(0), untold.as_bytes());
-    assert_eq!(answers.replies.part(1), Part::Left, "a read may be asked for again");
+    assert_eq!(answers.replies.result(1), OpResult::Deferred, "a read may be asked for again");
     assert_eq!(answers.replies.get(2), untold.as_bytes());
     let mut value = Vec::new();
     replica.read(&single("get", &["a"]).op(0), Millis(6), &mut value);
     assert_eq!(value, b"$1\r\n2\r\n");
 }
 
-/// A small transaction may ask for much more than can be carried: its vote says so, and the abort that
-/// follows leaves nothing.
+/// A small transaction can produce replies that are too large to send. Its vote reports this, and
+/// the following abort leaves no changes.
 #[test]
-fn replies_of_a_share_are_bounded() {
+fn replies_of_a_txn_part_are_bounded() {
     const BYTES: usize = 16 << 20;
     const READS: usize = 10;
     let mut replica = replica();
@@ -317,12 +322,12 @@ fn replies_of_a_share_are_bounded() {
     batch.push_op(&single("incr", &["b"]).op(0));
     let (prepare, claims) = share(batch, 7, 0);
     writer.prepare(&prepare, &claims);
-    let mut answers = AppliedAnswers::default();
+    let mut answers = ApplyResults::default();
     replica.apply_entry(&writer.take(Millis(5)), true, &mut answers).unwrap();
-    assert_eq!(answers.applied, [Applied::TooMuch]);
-    writer.decide(prepare.txn, Verdict::Abort);
+    assert_eq!(answers.applied, [Applied::ReplyTooLarge]);
+    writer.decide(prepare.txn, Decision::Abort);
     replica.apply_entry(&writer.take(Millis(6)), true, &mut answers).unwrap();
-    assert_eq!(answers.applied, [Applied::Stands(Verdict::Abort)]);
+    assert_eq!(answers.applied, [Applied::Decided(Decision::Abort)]);
     assert!(replica.intents().is_empty());
     let mut value = Vec::new();
     replica.read(&single("get", &["b"]).op(0), Millis(7), &mut value);
@@ -330,9 +335,9 @@ fn replies_of_a_share_are_bounded() {
 }
 
 #[test]
-fn every_operation_has_its_reply_be_it_a_refusal() {
+fn every_operation_gets_a_reply_even_if_rejected() {
     let mut replica = replica();
-    let mut answers = AppliedAnswers::default();
+    let mut answers = ApplyResults::default();
     let mut writer = EntryWriter::new();
     let (prepare, claims) = share(single("set", &["a", "2"]), 7, 0);
     let run = |writer: &mut EntryWriter, name, args: &[&str]| {
@@ -344,7 +349,7 @@ fn every_operation_has_its_reply_be_it_a_refusal() {
     run(&mut writer, "incr", &["a"]);
     run(&mut writer, "incr", &["b"]);
     writer.expire(TableIndex::default(), b"a");
-    writer.decide(prepare.txn, Verdict::Commit);
+    writer.decide(prepare.txn, Decision::Commit);
     run(&mut writer, "get", &["a"]);
     run(&mut writer, "get", &["nothing"]);
     replica.apply_entry(&writer.take(Millis(5)), true, &mut answers).unwrap();
@@ -355,9 +360,9 @@ fn every_operation_has_its_reply_be_it_a_refusal() {
     assert_eq!(replies, [r"+OK\r\n", r":1\r\n", locked, r":2\r\n", r"$1\r\n2\r\n", r"$-1\r\n"]);
     let mut vote = Replies::default();
     vote.push(b"+OK\r\n");
-    let applied = [Applied::Voted(vote), Applied::Refused, Applied::Stands(Verdict::Commit)];
+    let applied = [Applied::Voted(vote), Applied::Refused, Applied::Decided(Decision::Commit)];
     assert_eq!(answers.applied, applied);
-    assert_eq!(replica.locked, Locked::default());
+    assert_eq!(replica.locked, LockedHashes::default());
     assert_eq!(replica.outcomes().len(), 1, "the other participant has to confirm");
 }
 
@@ -376,26 +381,27 @@ fn a_prepare_over_another_intent_is_refused() {
 }
 
 #[test]
-fn what_is_over_follows_from_the_log_alone() {
+fn only_the_log_decides_which_prepares_are_rejected() {
     let (mut one, mut other) = (replica(), replica());
     let apply = |replica: &mut Replica<Redis>, mutation: Mutation<'_>| {
         replica.apply(mutation, Millis(1), &mut Vec::new())
     };
-    // Heard by one of them only: reason not to propose, no reason to refuse what was.
+    // Only one replica receives the watermark. That may stop a proposal, but must not reject a
+    // logged prepare.
     let (late, claims) = share(single("set", &["a", "1"]), 3, 0);
     one.done_below(NodeId(1), Incarnation(5), 10);
-    assert!(one.is_over(late.txn) && !other.is_over(late.txn));
+    assert!(one.is_finished(late.txn) && !other.is_finished(late.txn));
     for replica in [&mut one, &mut other] {
         let applied = apply(replica, Mutation::Prepare(Box::new(late.clone()), &claims));
         assert!(matches!(applied, Applied::Voted(_)));
-        apply(replica, Mutation::Decide(late.txn, Verdict::Abort));
+        apply(replica, Mutation::Decide(late.txn, Decision::Abort));
     }
-    // Logged: both know.
+    // A logged watermark applies to both replicas.
     let (next, next_claims) = share(single("set", &["b", "1"]), 12, 11);
     let (later, later_claims) = share(single("set", &["c", "1"]), 10, 0);
     for replica in [&mut one, &mut other] {
         apply(replica, Mutation::Prepare(Box::new(next.clone()), &next_claims));
-        assert!(replica.is_over(later.txn));
+        assert!(replica.is_finished(later.txn));
         let refused = apply(replica, Mutation::Prepare(Box::new(later.clone()), &later_claims));
         assert_eq!(refused, Applied::Refused);
         apply(replica, Mutation::Began(NodeId(1), Incarnation(6)));
@@ -409,13 +415,13 @@ fn what_is_over_follows_from_the_log_alone() {
 }
 
 #[test]
-fn stamps_never_decrease_and_only_the_log_counts() {
+fn applied_timestamps_never_decrease() {
     let (mut one, mut other) = (replica(), replica());
     let mut writer = EntryWriter::new();
-    let mut answers = AppliedAnswers::default();
+    let mut answers = ApplyResults::default();
     for (stamp, name, args) in [
         (500, "set", vec!["a", "1", "PX", "100"]),
-        // An earlier stamp stands for the one before it: the key is as it was at 500.
+        // An older timestamp is replaced by the latest one, so this runs at 500.
         (100, "append", vec!["a", "2"]),
         (600, "append", vec!["a", "3"]),
     ] {
@@ -426,7 +432,7 @@ fn stamps_never_decrease_and_only_the_log_counts() {
         }
     }
     assert_eq!(one.dump(), other.dump());
-    assert_eq!((one.stamped(), other.stamped()), (Millis(600), Millis(600)));
+    assert_eq!((one.last_timestamp(), other.last_timestamp()), (Millis(600), Millis(600)));
     let mut reply = Vec::new();
     one.read(&single("get", &["a"]).op(0), Millis(600), &mut reply);
     assert_eq!(reply, b"$1\r\n3\r\n", "it expired at 600, and began anew");
@@ -434,41 +440,40 @@ fn stamps_never_decrease_and_only_the_log_counts() {
 
 #[test]
 fn damaged_entries_never_panic() {
-    let mut story = Story::new(5, 50);
+    let mut generator = LogGenerator::new(5, 50);
     for _ in 0..60 {
-        let entry = story.entry();
+        let entry = generator.entry();
         let mut damaged = entry.to_vec();
-        let at = story.roll(entry.len() as u64) as usize;
+        let at = generator.random_below(entry.len() as u64) as usize;
         for flip in [0x01, 0x80, 0xff] {
             damaged[at] = entry[at] ^ flip;
             let mut replica = replica();
-            // It is told, or is an entry of something else.
-            let _ = replica.apply_entry(&damaged, true, &mut AppliedAnswers::default());
+            // The corruption is either reported or yields a different valid entry.
+            let _ = replica.apply_entry(&damaged, true, &mut ApplyResults::default());
         }
         assert!(
             replica()
-                .apply_entry(&entry[..entry.len() - 1], true, &mut AppliedAnswers::default())
+                .apply_entry(&entry[..entry.len() - 1], true, &mut ApplyResults::default())
                 .is_err()
         );
     }
 }
 
 #[test]
-fn an_unknown_operation_is_not_passed_over() {
+fn unknown_operation_fails_the_entry() {
     let mut batch = single("set", &["a", "1"]);
     let head = OpHead { code: OpCode(9_999), ..batch.head(0) };
     batch.push(head, []);
     let mut writer = EntryWriter::new();
     batch.iter().for_each(|op| writer.run(&op));
     let mut replica = replica();
-    let applied =
-        replica.apply_entry(&writer.take(Millis(1)), true, &mut AppliedAnswers::default());
+    let applied = replica.apply_entry(&writer.take(Millis(1)), true, &mut ApplyResults::default());
     assert_eq!(applied.unwrap_err().what, "an operation that is not known");
     assert_eq!(replica.tables().len(TableIndex::default()), 0, "nothing of the section was run");
 }
 
 #[test]
-fn an_unknown_operation_of_a_peer_is_seen_before_it_is_logged() {
+fn unknown_operation_from_a_peer_is_detected_before_logging() {
     let known = single("set", &["a", "1"]);
     let mut unknown = known.clone();
     unknown.push(OpHead { code: OpCode(9_999), ..known.head(0) }, []);
@@ -479,7 +484,7 @@ fn an_unknown_operation_of_a_peer_is_seen_before_it_is_logged() {
             txn: prepare.txn,
             age: prepare.age,
             mode: Mode::Read,
-            share: Share { batch, ..Share::default() },
+            part: TxnPart { batch, ..TxnPart::default() },
             done_below: 0,
             pinned: None,
         };
@@ -508,12 +513,12 @@ fn newer_limits_do_not_reject_commands_in_legacy_entries() {
         batch.push(head, args.iter().map(|arg| arg.as_bytes()));
         let mut writer = EntryWriter::new();
         writer.run(&batch.op(0));
-        let current = writer.take_behind(&[], Millis(1));
+        let current = writer.take_with_markers(&[], Millis(1));
         let legacy = [&[3], &current[1..]].concat();
 
         let mut replica = replica();
         let mut hits_limit = |entry: &[u8]| {
-            let mut answers = AppliedAnswers::default();
+            let mut answers = ApplyResults::default();
             replica.apply_entry(entry, true, &mut answers).unwrap();
             answers.replies.get(0).starts_with(b"-ERR")
         };

@@ -1,6 +1,6 @@
-//! Snapshots of a replicated partition, made, sent and installed.
+//! Tests for creating, sending and installing the snapshots of a replicated partition.
 
-use super::{Arrived, FromArchive, PIECES_MAX, ToArchive};
+use super::{FromSnapshotStore, PIECES_MAX, ReceivedSnapshot, ToSnapshotStore};
 use crate::Partition;
 use crate::bucket::{Bucket, Executed, Outbox};
 use crate::replica::Replica;
@@ -10,20 +10,22 @@ use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TableInde
 use quorate_batch::{Batch, OpCode, OpHead, Replies};
 use quorate_cluster::topology::Topology;
 use quorate_commands::Redis;
-use quorate_consensus::{Group, Members, Outgoing, Recovered, ReplicaId, Setup, SnapshotMeta};
+use quorate_consensus::{
+    Group, GroupConfig, Members, OutgoingSnapshot, Recovered, ReplicaId, SnapshotMeta,
+};
 use quorate_store::tables::KeyHasher;
 use std::collections::{BTreeMap, VecDeque};
 
 const SET: OpCode = OpCode(16);
 const PARTITION: PartitionId = PartitionId(0);
 
-/// A node with the one partition, whose disk is as fast as its memory.
+/// A node with one partition and a disk that completes writes instantly.
 struct Node {
     bucket: Bucket<Redis>,
     out: Outbox,
-    orders: VecDeque<ToArchive>,
+    orders: VecDeque<ToSnapshotStore>,
     covered: Vec<u64>,
-    /// The entries on its disk. Those that a snapshot covers count as gone.
+    /// The entries on the node's disk. Entries that a snapshot covers are treated as deleted.
     logged: BTreeMap<u64, Bytes>,
     installed: usize,
 }
@@ -32,7 +34,7 @@ struct Nodes {
     nodes: Vec<Node>,
     hasher: KeyHasher,
     mono: u64,
-    /// These hear nothing and are not heard.
+    /// The indexes of the nodes whose incoming and outgoing messages are dropped.
     cut_off: Vec<usize>,
 }
 
@@ -42,7 +44,7 @@ impl Nodes {
         let ids: Vec<NodeId> = (1..=count).map(NodeId).collect();
         let voters: Vec<ReplicaId> = ids.iter().map(|id| ReplicaId::new(*id, 1)).collect();
         let node = |id: &NodeId| {
-            let mut setup = Setup::new(ReplicaId::new(*id, 1), voters.clone(), 7);
+            let mut setup = GroupConfig::new(ReplicaId::new(*id, 1), voters.clone(), 7);
             setup.retain_bytes = 0;
             let group = Group::new(&setup, Recovered::default(), 0).expect("a new group");
             let life = Incarnation(1);
@@ -57,7 +59,7 @@ impl Nodes {
             Nodes { nodes: ids.iter().map(node).collect(), hasher, mono: 0, cut_off: Vec::new() };
         let now = nodes.now();
         nodes.nodes[0].bucket.form(now);
-        nodes.settle();
+        nodes.run_until_idle();
         assert!(nodes.partition(0).is_led_here());
         nodes
     }
@@ -75,16 +77,16 @@ impl Nodes {
         journal.group().members().clone()
     }
 
-    /// Lets all replicas do what is to be done, until nothing is left.
-    fn settle(&mut self) {
+    /// Drives all replicas until none has pending work.
+    fn run_until_idle(&mut self) {
         let now = self.now();
         loop {
-            let mut letters = Vec::new();
+            let mut messages = Vec::new();
             let mut persisted = false;
             for (at, node) in self.nodes.iter_mut().enumerate() {
                 node.bucket.flush(now, &mut node.out);
                 assert_eq!(node.out.fatal, None);
-                node.orders.extend(node.out.archive.drain(..).map(|(_, order)| order));
+                node.orders.extend(node.out.snapshot_requests.drain(..).map(|(_, order)| order));
                 node.covered.extend(node.out.covered.drain(..).map(|(_, index)| index));
                 for (id, persist) in std::mem::take(&mut node.out.persists) {
                     node.installed += usize::from(persist.snapshot.is_some());
@@ -103,28 +105,28 @@ impl Nodes {
                     persisted = true;
                 }
                 let said = node.out.raft.drain(..);
-                letters.extend(said.map(|(to, id, bytes)| (at, usize::from(to.0) - 1, id, bytes)));
+                messages.extend(said.map(|(to, id, bytes)| (at, usize::from(to.0) - 1, id, bytes)));
             }
-            letters.retain(|(from, to, ..)| {
+            messages.retain(|(from, to, ..)| {
                 ![from, to].iter().any(|node| self.cut_off.contains(node))
             });
-            if letters.is_empty() && !persisted {
+            if messages.is_empty() && !persisted {
                 return;
             }
-            for (_, to, id, bytes) in letters {
+            for (_, to, id, bytes) in messages {
                 self.nodes[to].bucket.raft(id, &bytes, now).expect("a message of a replica");
             }
         }
     }
 
-    /// Lets time pass, beat by beat.
+    /// Advances time by `ms`, one raft tick at a time.
     fn pass(&mut self, ms: u64) {
         let until = self.mono + ms;
         while self.mono < until {
             self.mono += 25;
             let now = self.now();
-            self.nodes.iter_mut().for_each(|node| node.bucket.beat(now));
-            self.settle();
+            self.nodes.iter_mut().for_each(|node| node.bucket.tick_raft(now));
+            self.run_until_idle();
         }
     }
 
@@ -143,31 +145,31 @@ impl Nodes {
         let node = &mut self.nodes[0];
         let executed = node.bucket.execute(batch, Replies::default(), now, &mut node.out);
         assert!(matches!(executed, Executed::Parked(_)), "a write waits for its entry");
-        self.settle();
+        self.run_until_idle();
         let completed = std::mem::take(&mut self.nodes[0].out.completed);
         assert_eq!(completed.len(), 1);
         assert_eq!(completed[0].2.get(0), b"+OK\r\n");
     }
 
-    fn news(&mut self, node: usize, news: FromArchive<Redis>) {
+    fn deliver_event(&mut self, node: usize, news: FromSnapshotStore<Redis>) {
         let now = self.now();
         let Node { bucket, out, .. } = &mut self.nodes[node];
-        bucket.archived(PARTITION, news, now, out);
-        self.settle();
+        bucket.on_snapshot_event(PARTITION, news, now, out);
+        self.run_until_idle();
     }
 
-    /// Plays the archive of a node whose partition is due, until its snapshot is durable: what it
-    /// says about itself, and the replica that can be made of it. `between` happens after every
-    /// piece.
-    fn make(
+    /// Acts as the snapshot store of a node whose snapshot is due, until the snapshot is durable.
+    /// Calls `between` after every chunk. Returns the snapshot's metadata and bytes.
+    fn take_snapshot(
         &mut self,
         node: usize,
         mut between: impl FnMut(&mut Nodes),
     ) -> (SnapshotMeta, Vec<u8>) {
         let due = self.nodes[node].orders.pop_front();
-        assert!(matches!(due, Some(ToArchive::Due)), "{due:?}");
-        self.news(node, FromArchive::Begin);
-        let Some(ToArchive::Begin { meta, index }) = self.nodes[node].orders.pop_front() else {
+        assert!(matches!(due, Some(ToSnapshotStore::Due)), "{due:?}");
+        self.deliver_event(node, FromSnapshotStore::Begin);
+        let Some(ToSnapshotStore::Begin { meta, index }) = self.nodes[node].orders.pop_front()
+        else {
             panic!("nothing begins");
         };
         let meta = SnapshotMeta::from_bytes(&meta).expect("what it says about itself");
@@ -177,17 +179,17 @@ impl Nodes {
             let waiting = self.nodes[node].orders.len();
             assert!(waiting <= PIECES_MAX as usize + 1, "{waiting} pieces wait");
             match self.nodes[node].orders.pop_front() {
-                Some(ToArchive::Piece(piece)) => {
+                Some(ToSnapshotStore::Piece(piece)) => {
                     assert!(piece.len() < 1 << 20, "a piece of {} bytes", piece.len());
                     bytes.extend(piece);
-                    self.news(node, FromArchive::Written);
+                    self.deliver_event(node, FromSnapshotStore::Written);
                 }
-                Some(ToArchive::End) => break,
+                Some(ToSnapshotStore::End) => break,
                 other => panic!("{other:?}"),
             }
             between(self);
         }
-        self.news(node, FromArchive::Durable { bytes: bytes.len() as u64 });
+        self.deliver_event(node, FromSnapshotStore::Durable { bytes: bytes.len() as u64 });
         assert_eq!(self.nodes[node].covered.last(), Some(&index));
         (meta, bytes)
     }
@@ -198,10 +200,10 @@ impl Nodes {
         restorer.finish().expect("a whole snapshot")
     }
 
-    /// The snapshot that the leader wants streamed, once time has passed enough for it to notice.
-    fn outgoing(&mut self) -> Outgoing {
+    /// Advances time until the leader requests a snapshot transfer, and returns that request.
+    fn outgoing(&mut self) -> OutgoingSnapshot {
         for _ in 0..100 {
-            if let Some(ToArchive::Send(outgoing)) = self.nodes[0].orders.pop_front() {
+            if let Some(ToSnapshotStore::Send(outgoing)) = self.nodes[0].orders.pop_front() {
                 return outgoing;
             }
             self.pass(25);
@@ -211,12 +213,12 @@ impl Nodes {
 }
 
 #[test]
-fn a_change_of_members_asks_for_no_snapshot() {
+fn membership_change_does_not_trigger_a_snapshot() {
     let mut nodes = Nodes::new(3);
     nodes.set(1, "one");
-    // Its new replica is not there yet.
+    // Node 2's new replica is not running yet.
     nodes.cut_off = vec![1];
-    nodes.nodes[0].bucket.reborn(NodeId(2), &[(PARTITION, 2)]);
+    nodes.nodes[0].bucket.record_generations(NodeId(2), &[(PARTITION, 2)]);
     let before = nodes.members(2);
     for _ in 0..5 {
         let now = nodes.now();
@@ -234,7 +236,7 @@ fn a_change_of_members_asks_for_no_snapshot() {
 }
 
 #[test]
-fn a_snapshot_with_the_members_of_before_is_not_offered() {
+fn snapshot_with_outdated_membership_is_not_offered() {
     let mut nodes = Nodes::new(5);
     nodes.set(0, "before");
     nodes.cut_off = vec![4];
@@ -244,28 +246,28 @@ fn a_snapshot_with_the_members_of_before_is_not_offered() {
     let now = nodes.now();
     let Node { bucket, out, .. } = &mut nodes.nodes[0];
     bucket.snapshot(PARTITION, out);
-    nodes.settle();
-    let (before, _) = nodes.make(0, |nodes| {
-        // The new replica is not there yet.
+    nodes.run_until_idle();
+    let (before, _) = nodes.take_snapshot(0, |nodes| {
+        // Node 3's new replica is not running yet.
         nodes.cut_off = vec![2, 4];
         let Node { bucket, out, .. } = &mut nodes.nodes[0];
-        bucket.reborn(NodeId(3), &[(PARTITION, 2)]);
+        bucket.record_generations(NodeId(3), &[(PARTITION, 2)]);
         bucket.tick(now, out);
-        nodes.settle();
+        nodes.run_until_idle();
     });
     assert_ne!(before.members, nodes.members(0));
 
-    // A follower that needs one is given the next.
+    // A follower that needs a snapshot receives a new one.
     nodes.cut_off = vec![2];
     nodes.pass(300);
-    let (after, _) = nodes.make(0, |_| ());
+    let (after, _) = nodes.take_snapshot(0, |_| ());
     assert_eq!(after.members, nodes.members(0));
     let outgoing = nodes.outgoing();
     assert_eq!((outgoing.to, outgoing.index), (ReplicaId::new(NodeId(5), 1), after.index));
 }
 
 #[test]
-fn a_snapshot_is_as_of_its_beginning_and_the_log_behind_it_goes() {
+fn snapshot_is_point_in_time_and_compacts_the_log() {
     let mut nodes = Nodes::new(1);
     for number in 0..6_000 {
         nodes.set(number, &"x".repeat(300));
@@ -276,18 +278,18 @@ fn a_snapshot_is_as_of_its_beginning_and_the_log_behind_it_goes() {
     let now = nodes.now();
     let Node { bucket, out, .. } = &mut nodes.nodes[0];
     bucket.tick(now, out);
-    nodes.settle();
+    nodes.run_until_idle();
     assert!(nodes.nodes[0].orders.is_empty(), "it is not due yet");
 
     let Node { bucket, out, .. } = &mut nodes.nodes[0];
     bucket.snapshot_after(logged);
     bucket.tick(now, out);
     bucket.tick(now, out);
-    nodes.settle();
+    nodes.run_until_idle();
     let before = nodes.partition(0).replica().digest();
     let mut next = 0;
-    let (meta, bytes) = nodes.make(0, |nodes| {
-        // Changed, removed and new, while it is copied.
+    let (meta, bytes) = nodes.take_snapshot(0, |nodes| {
+        // Modify keys while the snapshot is being copied.
         for _ in 0..200 {
             nodes.set(next * 7, "changed");
             next += 1;
@@ -314,8 +316,8 @@ fn a_snapshot_is_not_due_before_the_log_is_as_long_as_the_last_one() {
     set(&mut nodes, 100);
     let Node { bucket, out, .. } = &mut nodes.nodes[0];
     bucket.snapshot(PARTITION, out);
-    nodes.settle();
-    nodes.make(0, |_| ());
+    nodes.run_until_idle();
+    nodes.take_snapshot(0, |_| ());
     set(&mut nodes, 90);
     assert!(!nodes.partition(0).snapshot_is_due(1, nodes.mono, false));
     set(&mut nodes, 20);
@@ -323,18 +325,19 @@ fn a_snapshot_is_not_due_before_the_log_is_as_long_as_the_last_one() {
 }
 
 #[test]
-fn a_follower_far_behind_goes_on_from_a_snapshot() {
+fn lagging_follower_catches_up_from_a_snapshot() {
     let mut nodes = Nodes::new(3);
     nodes.set(0, "before");
     nodes.cut_off = vec![2];
     for number in 0..500 {
         nodes.set(number, "while it was away");
     }
-    // Nothing is on offer: the leader finds out when it would send the first entries.
+    // No snapshot is offered yet. The leader notices that it needs one when it tries to send the
+    // first entries.
     let Node { bucket, out, .. } = &mut nodes.nodes[0];
     bucket.snapshot(PARTITION, out);
-    nodes.settle();
-    let (meta, bytes) = nodes.make(0, |_| ());
+    nodes.run_until_idle();
+    let (meta, bytes) = nodes.take_snapshot(0, |_| ());
     for number in 0..10 {
         nodes.set(number, "after the snapshot");
     }
@@ -342,26 +345,27 @@ fn a_follower_far_behind_goes_on_from_a_snapshot() {
     let outgoing = nodes.outgoing();
     assert_eq!((outgoing.to, outgoing.index), (ReplicaId::new(NodeId(3), 1), meta.index));
 
-    // It fails, and is tried again.
-    nodes.news(0, FromArchive::Sent { to: outgoing.to, arrived: false });
+    // The first transfer fails and is retried.
+    nodes.deliver_event(0, FromSnapshotStore::Sent { to: outgoing.to, arrived: false });
     let outgoing = nodes.outgoing();
     let arrived = |nodes: &Nodes| {
         let (message, replica) = (outgoing.message.clone(), nodes.restore(&bytes));
-        let arrived = Arrived { meta: meta.clone(), replica, message, bytes: bytes.len() as u64 };
-        FromArchive::Arrived(Box::new(arrived))
+        let arrived =
+            ReceivedSnapshot { meta: meta.clone(), replica, message, bytes: bytes.len() as u64 };
+        FromSnapshotStore::ReceivedSnapshot(Box::new(arrived))
     };
     let news = arrived(&nodes);
-    nodes.news(2, news);
-    nodes.news(0, FromArchive::Sent { to: outgoing.to, arrived: true });
+    nodes.deliver_event(2, news);
+    nodes.deliver_event(0, FromSnapshotStore::Sent { to: outgoing.to, arrived: true });
     nodes.pass(500);
     assert_eq!(nodes.nodes[2].installed, 1);
     let digests = [0, 1, 2].map(|node| nodes.partition(node).replica().digest());
     assert_eq!(digests, [digests[0]; 3], "the rest came by log");
 
-    // Come twice it changes nothing.
+    // A duplicate snapshot has no effect.
     nodes.set(1, "later");
     let news = arrived(&nodes);
-    nodes.news(2, news);
+    nodes.deliver_event(2, news);
     nodes.pass(500);
     assert_eq!(nodes.nodes[2].installed, 1);
     let digests = [0, 1, 2].map(|node| nodes.partition(node).replica().digest());
@@ -378,53 +382,53 @@ fn a_snapshot_that_cannot_be_written_is_tried_again_later() {
         let now = nodes.now();
         let Node { bucket, out, .. } = &mut nodes.nodes[0];
         bucket.tick(now, out);
-        nodes.settle();
+        nodes.run_until_idle();
     };
     nodes.nodes[0].bucket.snapshot_after(1);
     tick(&mut nodes);
-    assert!(matches!(nodes.nodes[0].orders.pop_front(), Some(ToArchive::Due)));
-    nodes.news(0, FromArchive::Begin);
-    nodes.news(0, FromArchive::Failed);
+    assert!(matches!(nodes.nodes[0].orders.pop_front(), Some(ToSnapshotStore::Due)));
+    nodes.deliver_event(0, FromSnapshotStore::Begin);
+    nodes.deliver_event(0, FromSnapshotStore::Failed);
     nodes.nodes[0].orders.clear();
     tick(&mut nodes);
     assert!(nodes.nodes[0].orders.is_empty(), "not at once");
     nodes.pass(super::RETRY_AFTER_MS);
     tick(&mut nodes);
     let before = nodes.partition(0).replica().digest();
-    let (_, bytes) = nodes.make(0, |_| ());
+    let (_, bytes) = nodes.take_snapshot(0, |_| ());
     assert_eq!(nodes.restore(&bytes).digest(), before);
 }
 
 #[test]
-fn a_log_that_is_little_but_history_is_not_kept() {
+fn mostly_obsolete_log_triggers_a_snapshot() {
     let mut nodes = Nodes::new(1);
     nodes.nodes[0].bucket.snapshot_after(u64::MAX);
     let due = |nodes: &mut Nodes| {
         let now = nodes.now();
         let Node { bucket, out, .. } = &mut nodes.nodes[0];
         bucket.tick(now, out);
-        nodes.settle();
-        matches!(nodes.nodes[0].orders.front(), Some(ToArchive::Due))
+        nodes.run_until_idle();
+        matches!(nodes.nodes[0].orders.front(), Some(ToSnapshotStore::Due))
     };
     let fill = |nodes: &mut Nodes| {
         (0..4_000).for_each(|number| nodes.set(number, &"x".repeat(300)));
     };
-    // All of it is alive.
+    // The whole log is live data.
     fill(&mut nodes);
     nodes.pass(60_000);
     assert!(!due(&mut nodes));
-    // Written over and over, it is not.
+    // After repeated overwrites, most of the log is obsolete.
     (0..4).for_each(|_| fill(&mut nodes));
     assert!(due(&mut nodes));
-    nodes.make(0, |_| {});
+    nodes.take_snapshot(0, |_| {});
     assert!(nodes.partition(0).log_since_snapshot() < 1_000);
 
-    // No more often than it helps, unless memory is scarce.
+    // The minimum interval between snapshots applies unless memory is scarce.
     (0..5).for_each(|_| fill(&mut nodes));
     assert!(!due(&mut nodes));
     nodes.nodes[0].bucket.allow_growth(0);
     assert!(due(&mut nodes));
-    nodes.make(0, |_| {});
+    nodes.take_snapshot(0, |_| {});
     nodes.nodes[0].bucket.allow_growth(usize::MAX);
     (0..5).for_each(|_| fill(&mut nodes));
     assert!(!due(&mut nodes));

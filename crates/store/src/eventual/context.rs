@@ -1,4 +1,4 @@
-//! Dots and the contexts that contain them.
+//! Dots, which identify writes, and contexts, which are version vectors of dots.
 
 use super::record::STAMP_SHIFT;
 use crate::varint::{put_varint, take_varint};
@@ -8,20 +8,22 @@ use serde_bytes::ByteBuf;
 use smallvec::SmallVec;
 use std::fmt;
 
-/// One write of a key: the replica that took it, and a number.
+/// The identifier of one write to a key: the replica that accepted it and a sequence number.
 ///
-/// No dot is given twice. A replica that may have lost writes comes back under a new id, and as its numbers
-/// go on with the stamps of its log, a key that was forgotten does not begin anew.
+/// No dot is issued twice. A replica that may have lost writes rejoins under a new id. Numbers
+/// follow the timestamps of the replica's log, so they do not restart when a key's tombstone is
+/// collected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
-    /// Who took the write.
+    /// The replica that accepted the write.
     pub replica: ReplicaId,
-    /// Its number there: greater than those of all writes of the key that were seen there before.
+    /// The sequence number. It exceeds the numbers of all earlier writes to the key by that
+    /// replica.
     pub number: u64,
 }
 
 impl Dot {
-    /// Returns the greatest dot below all writes that `replica` takes at `stamp` or later.
+    /// Returns the greatest dot below all writes that `replica` accepts at `stamp` or later.
     pub fn before(replica: ReplicaId, stamp: Millis) -> Dot {
         let number = stamp.0.saturating_mul(1 << STAMP_SHIFT).clamp(2, NUMBER_MAX - 1) - 1;
         Dot { replica, number }
@@ -33,32 +35,34 @@ impl Dot {
     }
 }
 
-/// Numbers of dots are times in ms, or follow them: none comes so far, and none can be driven to the end.
+/// The exclusive upper bound on dot numbers. Numbers derive from millisecond timestamps, so they
+/// never reach it and cannot be driven to overflow.
 const NUMBER_MAX: u64 = 1 << 56;
 
-/// Replicas that a client's context may name: those that a table has and those that have lost their disks.
+/// The maximum number of replicas in a client's context. It allows for a table's current replicas
+/// and for those that have lost their disks.
 const REPLICAS_MAX: usize = 4096;
 
-/// Which writes of one key were seen: for each replica, the last of its writes.
+/// A version vector for one key: the latest observed write of each replica.
 ///
-/// A replica shows a write only together with all that it had taken of the key before. So whoever has seen
-/// a write of a replica has seen its earlier ones, and one number for each replica is enough.
+/// A replica exposes a write only together with all of its earlier writes to the key. Seeing one
+/// write therefore implies seeing the earlier ones, and one number per replica is sufficient.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "ByteBuf", into = "ByteBuf")]
 pub struct Context(SmallVec<[Dot; 3]>);
 
 impl Context {
-    /// Whether the write was seen.
-    pub fn sees(&self, dot: Dot) -> bool {
+    /// Returns whether the context includes `dot`.
+    pub fn contains(&self, dot: Dot) -> bool {
         self.last(dot.replica) >= dot.number
     }
 
-    /// The last write of the replica that was seen; 0 if none was.
+    /// Returns the number of the latest observed write of `replica`, or 0 if there is none.
     pub fn last(&self, replica: ReplicaId) -> u64 {
         self.place(replica).map_or(0, |at| self.0[at].number)
     }
 
-    /// Adds a write, and with it all earlier ones of its replica.
+    /// Adds a write, and implicitly all earlier writes of the same replica.
     pub fn add(&mut self, dot: Dot) {
         match self.place(dot.replica) {
             Ok(at) => self.0[at].number = self.0[at].number.max(dot.number),
@@ -66,17 +70,17 @@ impl Context {
         }
     }
 
-    /// Adds all that the other has seen.
+    /// Adds all writes that `other` includes.
     pub fn join(&mut self, other: &Context) {
         other.dots().for_each(|dot| self.add(dot));
     }
 
-    /// Whether it has seen all that the other has.
+    /// Returns whether this context includes every write in `other`.
     pub fn covers(&self, other: &Context) -> bool {
-        other.dots().all(|dot| self.sees(dot))
+        other.dots().all(|dot| self.contains(dot))
     }
 
-    /// The last write of each replica, in the order of their ids.
+    /// Returns the latest write of each replica, ordered by replica id.
     pub(crate) fn dots(&self) -> impl Iterator<Item = Dot> {
         self.0.iter().copied()
     }
@@ -86,23 +90,24 @@ impl Context {
         self.dots().map(|dot| dot.replica)
     }
 
-    /// Whether it may come from a client: more replicas than a table ever has, or numbers near their end, would
-    /// be kept for ever.
-    pub fn is_sound(&self) -> bool {
+    /// Returns whether the context is acceptable from a client. Contexts with too many replicas or
+    /// with numbers near the limit are not, because their entries would be stored forever.
+    pub fn is_valid(&self) -> bool {
         self.len() <= REPLICAS_MAX && self.dots().all(|dot| dot.number < NUMBER_MAX / 2)
     }
 
-    /// How many replicas it names.
+    /// Returns the number of replicas that have an entry.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether nothing was seen.
+    /// Returns whether the context includes no writes.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Appends it as bytes: about four for each replica.
+    /// Appends the encoded context: an entry count, then the node, generation and number of each
+    /// entry as varints.
     pub fn write(&self, out: &mut Vec<u8>) {
         put_varint(out, self.0.len() as u64);
         for dot in &self.0 {
@@ -112,7 +117,7 @@ impl Context {
         }
     }
 
-    /// Takes one from the front, unless it is damaged.
+    /// Consumes a context from the front of `bytes`. Returns `None` if the encoding is invalid.
     pub fn read(bytes: &mut &[u8]) -> Option<Context> {
         let len = take_varint(bytes)?;
         let mut dots: SmallVec<[Dot; 3]> = SmallVec::new();

@@ -1,35 +1,38 @@
-//! The durable replication state of one copy: its watermark, its address and the retired writers.
+//! The durable replication state of one replica: its watermark, its address and the retired
+//! writers.
 //!
-//! Replication messages can arrive arbitrarily late. Two rules keep them from restoring deleted data:
+//! Replication messages can arrive arbitrarily late. Two rules keep them from restoring deleted
+//! data:
 //!
-//! 1. **Watermark.** Every write at or below a copy's watermark is either held by that copy, or was
-//!    replaced or deleted. The copy therefore drops such a write if it does not hold it, and needs no
-//!    tombstone to do so. This is the node clock of Gonçalves et al., "DottedDB: Anti-Entropy without
-//!    Merkle Trees, Deletes without Tombstones" (SRDS 2017), without its gaps.
-//! 2. **Address.** A copy applies only messages that carry its current address. The address changes when
-//!    the copy is flushed or may have lost data.
+//! 1. **Watermark.** Every write at or below a replica's watermark is either held by that replica,
+//!    or was replaced or deleted. The replica therefore drops such a write if it does not hold it,
+//!    and needs no tombstone to do so. This is the node clock of Gonçalves et al., "DottedDB:
+//!    Anti-Entropy without Merkle Trees, Deletes without Tombstones" (SRDS 2017), without its gaps.
+//!
+//! 2. **Address.** A replica applies only messages that carry its current address. The address
+//!    changes when the replica is flushed or may have lost data.
 //!
 //! `docs/eventual.md` describes the whole protocol.
 
 use super::context::{Context, Dot};
 use crate::pages::{self, BlockKind};
 use quorate_base::ids::{Millis, NodeId, PartitionId, ReplicaId};
-use quorate_base::rules::{Rule, kept};
+use quorate_base::rules::{Rule, enabled};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The identity of a copy between two flushes or losses of data. No address is used twice.
+/// The identity of a replica between two flushes or losses of data. No address is used twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CopyAddress {
-    /// The id under which the copy writes.
+pub struct ReplicaAddress {
+    /// The id under which the replica writes.
     pub writer: ReplicaId,
-    /// The number of flushes that it has applied.
+    /// The number of flushes that the replica has applied.
     pub flushes: u64,
 }
 
-impl CopyAddress {
-    /// The address of no copy. The receiver rejects it and returns its real address.
-    pub const UNKNOWN: CopyAddress = CopyAddress { writer: ReplicaId(0), flushes: 0 };
+impl ReplicaAddress {
+    /// A placeholder that matches no replica. The receiver rejects it and returns its real address.
+    pub const UNKNOWN: ReplicaAddress = ReplicaAddress { writer: ReplicaId(0), flushes: 0 };
 
     /// Appends the address as 16 bytes.
     pub fn write(self, out: &mut Vec<u8>) {
@@ -38,8 +41,8 @@ impl CopyAddress {
     }
 
     /// Takes an address from the front of `bytes`.
-    pub fn read(bytes: &mut &[u8]) -> Option<CopyAddress> {
-        Some(CopyAddress { writer: ReplicaId(take_u64(bytes)?), flushes: take_u64(bytes)? })
+    pub fn read(bytes: &mut &[u8]) -> Option<ReplicaAddress> {
+        Some(ReplicaAddress { writer: ReplicaId(take_u64(bytes)?), flushes: take_u64(bytes)? })
     }
 }
 
@@ -52,14 +55,14 @@ pub fn take_u64(bytes: &mut &[u8]) -> Option<u64> {
 
 /// The sender and the receiver of a replication message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CopyEnvelope {
+pub struct ReplicationEnvelope {
     /// The sender's writer id.
     pub from: ReplicaId,
     /// The receiver's address, as the sender knows it.
-    pub to: CopyAddress,
+    pub to: ReplicaAddress,
 }
 
-impl CopyEnvelope {
+impl ReplicationEnvelope {
     /// Encodes the envelope as 24 bytes.
     pub fn to_bytes(self) -> Vec<u8> {
         let mut bytes = self.from.0.to_le_bytes().to_vec();
@@ -68,19 +71,19 @@ impl CopyEnvelope {
     }
 
     /// Decodes an envelope.
-    pub fn read(mut bytes: &[u8]) -> Option<CopyEnvelope> {
+    pub fn read(mut bytes: &[u8]) -> Option<ReplicationEnvelope> {
         let from = ReplicaId(take_u64(&mut bytes)?);
-        Some(CopyEnvelope { from, to: CopyAddress::read(&mut bytes)? })
+        Some(ReplicationEnvelope { from, to: ReplicaAddress::read(&mut bytes)? })
     }
 }
 
 /// The outcome of a replication message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CopyReply {
-    /// The receiver applied all of it.
+pub enum ReplicationReply {
+    /// The receiver applied the whole message.
     Applied,
-    /// The receiver rejected it, and has this address.
-    Misaddressed(CopyAddress),
+    /// The receiver rejected the message and returned its current address.
+    Misaddressed(ReplicaAddress),
     /// The outcome is unknown, or an error.
     Failed,
 }
@@ -111,7 +114,7 @@ impl RoundSummary {
     }
 }
 
-/// What a copy keeps of the last round that another copy completed.
+/// A replica's record of the last anti-entropy round that a peer completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct CompletedRound {
     stamp: Millis,
@@ -120,26 +123,26 @@ struct CompletedRound {
     retired: usize,
 }
 
-/// The replication state of a copy. Only logged operations change it, and snapshots contain it.
+/// The replication state of a replica. Only logged operations change it, and snapshots contain it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyProgress {
+pub struct ReplicationProgress {
     flushes: u64,
-    /// Has an entry for every writer known here.
+    /// The watermark, with an entry for every writer that this replica knows.
     watermark: Context,
     /// Writers that have a successor on their node, because the node lost data.
     retired: BTreeSet<ReplicaId>,
     rounds: BTreeMap<NodeId, CompletedRound>,
 }
 
-impl CopyProgress {
+impl ReplicationProgress {
     /// Returns the watermark.
     pub fn watermark(&self) -> &Context {
         &self.watermark
     }
 
-    /// Returns the address of this copy while it writes as `writer`.
-    pub fn address(&self, writer: ReplicaId) -> CopyAddress {
-        CopyAddress { writer, flushes: self.flushes }
+    /// Returns the address of this replica while it writes as `writer`.
+    pub fn address(&self, writer: ReplicaId) -> ReplicaAddress {
+        ReplicaAddress { writer, flushes: self.flushes }
     }
 
     /// Returns the summary for a round that begins now.
@@ -147,7 +150,7 @@ impl CopyProgress {
         RoundSummary { stamp, watermark: self.watermark.clone(), retired: self.retired.clone() }
     }
 
-    /// Whether messages from `writer` are rejected.
+    /// Returns whether messages from `writer` are rejected.
     pub fn is_retired(&self, writer: ReplicaId) -> bool {
         self.retired.contains(&writer)
     }
@@ -157,12 +160,12 @@ impl CopyProgress {
         self.watermark.add(Dot { replica: writer, number: 1 });
     }
 
-    /// Raises the watermark of this copy's own writer to just below its writes at `now`.
+    /// Raises the watermark of this replica's own writer to just below its writes at `now`.
     pub fn advance(&mut self, own: ReplicaId, now: Millis) {
         self.watermark.add(Dot::before(own, now));
     }
 
-    /// Adopts the summary of a round that the copy on node `from` has completed.
+    /// Adopts the summary of a round that the replica on node `from` has completed.
     pub fn complete_round(&mut self, from: NodeId, summary: RoundSummary) {
         let RoundSummary { stamp, watermark, retired } = summary;
         self.rounds.insert(from, CompletedRound { stamp, retired: retired.len() });
@@ -170,8 +173,8 @@ impl CopyProgress {
         self.retired.extend(retired);
     }
 
-    /// Returns the earliest start of the last rounds of the `peers` other copies. Everything that they
-    /// wrote before that timestamp has arrived at node `own`.
+    /// Returns the earliest start time among the last rounds of the `peers` other replicas. All of
+    /// their writes before that timestamp have arrived at node `own`.
     pub fn synced_until(&self, own: NodeId, peers: usize) -> Millis {
         if self.rounds_of_peers(own).count() < peers {
             return Millis(0);
@@ -181,13 +184,13 @@ impl CopyProgress {
 
     /// Returns a dot above all writes of each retired writer whose watermark can now be made final.
     ///
-    /// That is possible once all `peers` other copies have completed a round after they began to reject
-    /// the writer: none of its writes can arrive at node `own` for the first time any more.
+    /// That is possible once all `peers` other replicas have completed a round after they began to
+    /// reject the writer. From then on, no unseen write of that writer can arrive at node `own`.
     pub fn drained_writers(&self, own: NodeId, peers: usize) -> impl Iterator<Item = Dot> {
         let agrees = |round: &&CompletedRound| round.retired == self.retired.len();
         let is_drained = self.rounds_of_peers(own).filter(agrees).count() >= peers;
         let last = self.retired.iter().copied().map(Dot::last_possible);
-        last.filter(move |dot| is_drained && !self.watermark.sees(*dot))
+        last.filter(move |dot| is_drained && !self.watermark.contains(*dot))
     }
 
     fn rounds_of_peers(&self, own: NodeId) -> impl Iterator<Item = &CompletedRound> {
@@ -196,7 +199,7 @@ impl CopyProgress {
 
     /// Records a flush, which changes the address and deletes all writes of retired writers.
     pub(super) fn flush(&mut self) {
-        self.flushes += u64::from(kept(Rule::FlushesChangeTheAddress));
+        self.flushes += u64::from(enabled(Rule::FlushesChangeTheAddress));
         self.retired.iter().for_each(|writer| self.watermark.add(Dot::last_possible(*writer)));
     }
 
@@ -206,11 +209,12 @@ impl CopyProgress {
     }
 }
 
-/// The first block in the backup image of a copy. A restore needs it to merge the copies of a partition.
+/// The first block in the backup image of a replica. A restore needs it to merge the replicas of a
+/// partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageWatermark {
-    /// The lowest partition id among the copies of the same keys.
+    /// The lowest partition id among the replicas of the same keys.
     pub group: PartitionId,
-    /// The copy's watermark.
+    /// The replica's watermark.
     pub watermark: Context,
 }

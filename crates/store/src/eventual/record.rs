@@ -1,4 +1,4 @@
-//! What a key of an eventual table holds: the writes that no later one has replaced.
+//! The record that a key of an eventual table holds: the writes that no later write has replaced.
 
 use super::context::{Context, Dot};
 use crate::tables::KeyHasher;
@@ -7,158 +7,160 @@ use quorate_base::ids::{Millis, ReplicaId};
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
-/// How many siblings a key may have. A client that writes without having read what is there adds one each
-/// time, so somebody has to say when it is enough.
+/// The maximum number of siblings per key. Every write without a prior read adds a sibling, so the
+/// count needs a limit.
 pub const SIBLINGS_MAX: usize = 64;
 
-/// Where the stamp begins in the number of a dot: a replica may write a key 4096 times in a millisecond before its
-/// numbers run ahead of the time.
+/// The number of bits by which a timestamp is shifted in a dot's number. A replica can write a key
+/// 4096 times per millisecond before the numbers run ahead of the clock.
 pub(super) const STAMP_SHIFT: u32 = 12;
 
-/// No time comes so far: the year 10889 in ms.
+/// The exclusive upper bound on write times in milliseconds, which falls in the year 10889.
 const TIME_MAX: u64 = 1 << 48;
 
-/// One value that was written, and not replaced by a client that had seen it.
+/// One written value that has not been replaced by a client that had seen it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sibling {
-    /// The write.
+    /// The identifier of the write.
     pub dot: Dot,
-    /// When it was written, in ms: later than all that its replica had seen standing. So the times of one key
-    /// are those of a hybrid logical clock (Kulkarni et al., OPODIS 2014).
+    /// The write time in milliseconds. It is later than that of every sibling the writing replica
+    /// held, so the times of one key form a hybrid logical clock (Kulkarni et al., OPODIS 2014).
     pub time: u64,
-    /// When it ends, if it does.
+    /// The expiry time, if any.
     pub expires: Option<Millis>,
-    /// The value; empty if it is not here.
+    /// The value, or empty if this replica does not hold it.
     pub value: Vec<u8>,
-    /// Whether it is here.
+    /// Whether this replica holds the value.
     pub holding: ValueHeld,
 }
 
-/// Whether a replica has the value of a sibling. Which value that is says the dot.
+/// Whether a replica holds a sibling's value. The dot identifies the value in every case.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ValueHeld {
-    /// It has.
+    /// The replica holds the value.
     #[default]
     Held,
-    /// It had, until the sibling ended.
+    /// The replica freed the value because the sibling expired.
     Freed,
-    /// It has not, though the sibling has not ended: it was told by one whose clock is ahead. One whose clock
-    /// is not has the value, and sees by the digest that it is wanted.
-    Lacked,
+    /// The sibling has not expired here, but arrived without its value from a replica whose clock
+    /// is ahead. A replica that still holds the value detects this from the digest and sends it.
+    Missing,
 }
 
-/// Where and when something is written; see [`Record::at`].
+/// The replica and time of a new write. See [`Record::at`].
 #[derive(Clone, Copy, Debug)]
 pub struct WrittenAt {
-    /// The replica that writes.
+    /// The replica that accepts the write.
     pub replica: ReplicaId,
     stamp: Millis,
     time: u64,
 }
 
-/// Which of several siblings a reader is given who asks for one value.
+/// The rule that selects a sibling for a client that reads a single value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SiblingRule {
-    /// None: the reader is told that there are several, and merges them.
+    /// No sibling wins. The client learns that there are several and must merge them.
     All,
-    /// The greatest, byte by byte.
+    /// The bytewise greatest value wins.
     Greatest,
-    /// The last that was written.
+    /// The last write wins.
     Latest,
-    /// None is a value by itself: they are pieces of one, which [`Record::merged`] puts together.
+    /// The siblings are pieces of one CRDT value, which [`Record::merged`] assembles.
     Merged,
 }
 
-/// A key's siblings, and all writes that were seen of the key.
+/// A key's siblings and the context of all writes to the key that this replica has seen.
 ///
-/// Records form a semilattice: [`Record::merge`] may be done in any order, any number of times, and all
+/// Records form a semilattice: [`Record::merge`] is commutative, associative and idempotent, so all
 /// replicas that have merged the same writes hold the same record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     seen: Context,
-    /// In the order of their dots.
+    /// The siblings, sorted by dot.
     siblings: Vec<Sibling>,
 }
 
 impl Record {
-    /// The writes that were seen of the key: what a reader gives back with the write that replaces what
-    /// was read.
+    /// Returns the context of all observed writes to the key. A client passes it back with a write
+    /// in order to replace the values that it read.
     pub fn seen(&self) -> &Context {
         &self.seen
     }
 
-    /// The values, in the order of their dots. None: the key was deleted, or never written.
+    /// Returns the siblings, sorted by dot. There are none if the key was deleted or never written.
     pub fn siblings(&self) -> &[Sibling] {
         &self.siblings
     }
 
-    /// A write that a replica takes of the key, at `stamp`.
+    /// Creates the sibling for a new write at `at`, without adding it to the record.
     ///
-    /// Its number goes with the stamp, and not with numbers of others. So it is later than those of all that
-    /// the replica has ever written of the key, even if that was deleted and forgotten since.
-    pub fn written(&self, at: WrittenAt, expires: Option<Millis>, value: Vec<u8>) -> Sibling {
+    /// The dot's number derives from the timestamp and not from other replicas' numbers. It
+    /// therefore exceeds all of the replica's earlier numbers for the key, even if the key was
+    /// deleted and its tombstone collected.
+    pub fn new_sibling(&self, at: WrittenAt, expires: Option<Millis>, value: Vec<u8>) -> Sibling {
         let WrittenAt { replica, stamp, time } = at;
         let number = next_number(&self.seen, replica, stamp);
         let (dot, holding) = (Dot { replica, number }, ValueHeld::Held);
         Sibling { dot, time, expires, value, holding }
     }
 
-    /// Where and when a replica writes.
+    /// Returns the parameters for a write by `replica` at `stamp`. The write time is later than
+    /// that of every existing sibling.
     pub fn at(&self, replica: ReplicaId, stamp: Millis) -> WrittenAt {
         let time = self.siblings.iter().map(|one| one.time + 1).max();
         WrittenAt { replica, stamp, time: time.map_or(stamp.0, |time| time.max(stamp.0)) }
     }
 
-    /// Takes a write of a client that has seen `read`: it replaces what the client has seen, and stands
-    /// beside the rest.
+    /// Applies a write from a client whose context is `read`. The write replaces the siblings that
+    /// the client has seen and is concurrent with the rest.
     pub fn write(&mut self, read: &Context, sibling: Sibling) {
         self.delete(read);
         self.add(sibling);
     }
 
-    /// Takes a write that replaces nothing.
+    /// Adds a sibling without replacing any other.
     pub fn add(&mut self, sibling: Sibling) {
-        debug_assert!(!self.seen.sees(sibling.dot), "a dot is given once");
+        debug_assert!(!self.seen.contains(sibling.dot), "a dot is given once");
         self.seen.add(sibling.dot);
         let at = self.siblings.partition_point(|other| other.dot < sibling.dot);
         self.siblings.insert(at, sibling);
     }
 
-    /// Takes many writes at once that replace nothing.
+    /// Adds each of `values` as a new write, without replacing any sibling.
     pub fn write_all(
         &mut self,
         at: WrittenAt,
         values: impl Iterator<Item = (Option<Millis>, Vec<u8>)>,
     ) {
         for (expires, value) in values {
-            let sibling = self.written(at, expires, value);
+            let sibling = self.new_sibling(at, expires, value);
             self.seen.add(sibling.dot);
             self.siblings.push(sibling);
         }
         self.siblings.sort_unstable_by_key(|sibling| sibling.dot);
     }
 
-    /// Removes some of the values that this replica has.
-    pub fn keep(&mut self, keeps: impl FnMut(&Sibling) -> bool) {
+    /// Removes the siblings for which `keeps` returns `false`.
+    pub fn retain(&mut self, keeps: impl FnMut(&Sibling) -> bool) {
         self.siblings.retain(keeps);
     }
 
-    /// Deletes what a client has seen. What it has not seen stays.
+    /// Deletes the siblings that the client's context `read` includes. Other siblings remain.
     pub fn delete(&mut self, read: &Context) {
-        self.siblings.retain(|sibling| !read.sees(sibling.dot));
+        self.siblings.retain(|sibling| !read.contains(sibling.dot));
         self.seen.join(read);
     }
 
-    /// Adds what another replica holds of the key. Tells whether anything is new here.
+    /// Merges another replica's record for the same key. Returns whether this record changed.
     pub fn merge(&mut self, other: &Record) -> bool {
-        let news = !self.seen.covers(&other.seen);
+        let has_new_writes = !self.seen.covers(&other.seen);
         let mut theirs = other.siblings.iter().peekable();
         let mut replaced = false;
         self.siblings.retain_mut(|sibling| {
             while theirs.next_if(|one| one.dot < sibling.dot).is_some() {}
             let same = theirs.peek().filter(|one| one.dot == sibling.dot);
-            // What the other has seen and not kept was replaced.
-            let stays = same.is_some() || !other.seen.sees(sibling.dot);
+            // If the other replica has seen a write but no longer holds it, the write was replaced.
+            let stays = same.is_some() || !other.seen.contains(sibling.dot);
             let better = same.filter(|one| one.holding < sibling.holding);
             if let Some(better) = better {
                 sibling.clone_from(better);
@@ -166,25 +168,25 @@ impl Record {
             replaced |= !stays || better.is_some();
             stays
         });
-        if news {
-            let fresh = other.siblings.iter().filter(|sibling| !self.seen.sees(sibling.dot));
+        if has_new_writes {
+            let fresh = other.siblings.iter().filter(|sibling| !self.seen.contains(sibling.dot));
             self.siblings.extend(fresh.cloned());
             self.siblings.sort_unstable_by_key(|sibling| sibling.dot);
             self.seen.join(&other.seen);
         }
-        news || replaced
+        has_new_writes || replaced
     }
 
-    /// Marks as seen the writes of `other` that the `watermark` of this record's copy covers. Returns
-    /// whether the record changed.
+    /// Marks as seen the writes of `other` that are covered by `watermark`, the watermark of this
+    /// record's replica. Returns whether the record changed.
     ///
-    /// This restores the relevant part of a collected tombstone: a later merge drops those writes, unless
-    /// this record holds them.
+    /// This restores the relevant part of a collected tombstone: a later merge drops those writes,
+    /// unless this record holds them.
     pub fn cover(&mut self, other: &Context, watermark: &Context) -> bool {
         let mut changed = false;
         for dot in other.dots() {
             let dot = Dot { number: dot.number.min(watermark.last(dot.replica)), ..dot };
-            if !self.seen.sees(dot) {
+            if !self.seen.contains(dot) {
                 self.seen.add(dot);
                 changed = true;
             }
@@ -192,7 +194,7 @@ impl Record {
         changed
     }
 
-    /// Whether this record has a sibling with this dot.
+    /// Returns whether this record has a sibling with this dot.
     pub fn holds(&self, dot: Dot) -> bool {
         self.siblings.binary_search_by_key(&dot, |sibling| sibling.dot).is_ok()
     }
@@ -205,17 +207,18 @@ impl Record {
         let here: BTreeSet<_> =
             self.siblings.iter().map(|one| (one.time, one.expires, &one.value)).collect();
         let is_missing = |one: &&Sibling| {
-            one.lives(stamp) && !here.contains(&(one.time, one.expires, &one.value))
+            one.is_live(stamp) && !here.contains(&(one.time, one.expires, &one.value))
         };
         let missing: Vec<&Sibling> = other.siblings.iter().filter(is_missing).collect();
         for one in &missing {
             let at = WrittenAt { replica, stamp, time: one.time };
-            self.add(self.written(at, one.expires, one.value.clone()));
+            self.add(self.new_sibling(at, one.expires, one.value.clone()));
         }
         !missing.is_empty()
     }
 
-    /// Writes the values of another record anew. Tells whether there are any.
+    /// Adds the values that `other` holds as new writes of `replica`. Returns whether there were
+    /// any.
     pub fn revive(&mut self, other: &Record, replica: ReplicaId, stamp: Millis) -> bool {
         let at = self.at(replica, stamp);
         let held = || other.siblings.iter().filter(|one| one.holding == ValueHeld::Held);
@@ -223,18 +226,19 @@ impl Record {
         held().next().is_some()
     }
 
-    /// Frees the values of siblings that have ended. Tells whether anything has changed.
+    /// Frees the values of expired siblings. Returns whether the record changed.
     ///
-    /// It is no deletion: by another replica's clock they may not have ended, and it keeps them. Who makes a value
-    /// last longer writes it anew, under a dot of its own, which this does not touch. Not so pieces of a value
-    /// that merges: they all end when one of them says so, and that one may have been replaced elsewhere.
+    /// This is not a deletion: another replica keeps the values if they have not expired by its
+    /// clock. Extending a TTL rewrites the value under a new dot, which this function does not
+    /// affect. That does not hold for the pieces of a CRDT value: one piece holds the expiry for
+    /// all of them, and it may have been replaced on another replica.
     pub fn free_expired(&mut self, now: Millis) -> bool {
         let mut changed = false;
         for sibling in &mut self.siblings {
             let has_ended = sibling.expires.is_some_and(|expires| expires <= now);
             let holding = match sibling.holding {
                 _ if has_ended => ValueHeld::Freed,
-                ValueHeld::Freed => ValueHeld::Lacked,
+                ValueHeld::Freed => ValueHeld::Missing,
                 holding => holding,
             };
             if holding != sibling.holding {
@@ -244,27 +248,28 @@ impl Record {
         changed
     }
 
-    /// The sibling that is given to a reader who asks for one value, among those that `lives`. None: there
-    /// is none, or the rule leaves it to the reader to merge several.
+    /// Returns the sibling that `rule` selects among those for which `is_live` is true, or `None` if
+    /// there is none. Returns [`MultipleSiblings`] if there are several and the rule leaves merging to the
+    /// client.
     pub fn winner(
         &self,
         rule: SiblingRule,
         lives: impl Fn(&Sibling) -> bool,
-    ) -> Result<Option<&Sibling>, Several> {
+    ) -> Result<Option<&Sibling>, MultipleSiblings> {
         let mut living = self.siblings.iter().filter(|sibling| lives(sibling));
         match rule {
             SiblingRule::All => match (living.next(), living.next()) {
-                (_, Some(_)) => Err(Several),
+                (_, Some(_)) => Err(MultipleSiblings),
                 (one, None) => Ok(one),
             },
-            // Several pieces are one value, and no reader asks for one of them.
+            // The pieces form a single value, so no individual piece is ever read.
             SiblingRule::Merged => Ok(None),
             SiblingRule::Greatest => Ok(living.max_by(|one, other| one.by_bytes(other))),
             SiblingRule::Latest => Ok(living.max_by(|one, other| one.by_time(other))),
         }
     }
 
-    /// Appends it as bytes.
+    /// Appends the encoded record.
     pub fn write_to(&self, out: &mut Vec<u8>) {
         self.seen.write(out);
         put_varint(out, self.siblings.len() as u64);
@@ -282,7 +287,8 @@ impl Record {
         bytes
     }
 
-    /// Appends what a record in bytes becomes when `value` replaces all that was seen of it.
+    /// Appends the record that results when `value` replaces all siblings of the encoded record
+    /// `held`.
     pub fn write_over(
         held: &[u8],
         value: &[u8],
@@ -300,18 +306,22 @@ impl Record {
         SiblingRef { dot, time, expires, holding, value }.write(&seen, out);
     }
 
-    /// The only value of a record in bytes, and when it ends; none if it has several or none.
+    /// Returns the value and expiry of an encoded record that has exactly one sibling and holds its
+    /// value. Otherwise returns `None`.
     pub fn only_value(record: &[u8]) -> Option<(&[u8], Option<Millis>)> {
         let mut siblings = SiblingRefs::of(record).filter(|siblings| siblings.left == 1)?;
         let only = siblings.next().filter(|one| one.holding == ValueHeld::Held)?;
         Some((only.value, only.expires))
     }
 
-    /// Whether merging the record `told` into `held` gives `told`, both in bytes, because it has seen all that
-    /// `held` has, and has values that are new there. Then this is when the last of them ends, as
-    /// [`Record::expires`] tells. A value below the `watermark` is not new.
-    pub fn succeeds(told: &[u8], held: &[u8], watermark: &Context) -> Option<Option<Millis>> {
-        let mut siblings = SiblingRefs::of(told)?;
+    /// Checks whether the encoded record `incoming` supersedes `held`, so that merging them yields
+    /// `incoming`.
+    ///
+    /// This holds if `incoming` has seen every write that `held` has seen, and all of its values are
+    /// new. A value covered by `watermark` is not new. Returns the expiry of `incoming`, as defined by
+    /// [`Record::expires`], or `None` if a full merge is needed.
+    pub fn supersedes(incoming: &[u8], held: &[u8], watermark: &Context) -> Option<Option<Millis>> {
+        let mut siblings = SiblingRefs::of(incoming)?;
         let mut rest = held;
         let seen = if held.is_empty() { Context::default() } else { Context::read(&mut rest)? };
         if siblings.left == 0 || !siblings.seen.covers(&seen) {
@@ -321,7 +331,7 @@ impl Record {
         while siblings.left > 0 {
             let one = siblings.next()?;
             let is_sound = earlier.is_none_or(|earlier| earlier < one.dot);
-            let is_known = seen.sees(one.dot) || watermark.sees(one.dot);
+            let is_known = seen.contains(one.dot) || watermark.contains(one.dot);
             if is_known || one.holding != ValueHeld::Held || !is_sound {
                 return None;
             }
@@ -331,7 +341,8 @@ impl Record {
         siblings.rest.is_empty().then_some(last)
     }
 
-    /// When its last value expires; none if one of them never does. A record without values has expired.
+    /// Returns the expiry time of the longest-lived value, or `None` if some value never expires. A
+    /// record without values expired at time 0.
     pub fn expires(&self) -> Option<Millis> {
         let mut last = Millis(0);
         for sibling in self.siblings.iter().filter(|one| one.holding == ValueHeld::Held) {
@@ -348,7 +359,7 @@ impl Record {
         })
     }
 
-    /// Reads one that fills `bytes`, unless it is damaged.
+    /// Decodes a record that occupies all of `bytes`. Returns `None` if the encoding is invalid.
     pub fn read_from(bytes: &[u8]) -> Option<Record> {
         let mut all = SiblingRefs::of(bytes)?;
         let mut siblings: Vec<Sibling> = Vec::new();
@@ -363,12 +374,12 @@ impl Record {
     }
 }
 
-/// The number of a write that a replica takes at `stamp`.
+/// Returns the dot number for a write that `replica` accepts at `stamp`.
 fn next_number(seen: &Context, replica: ReplicaId, stamp: Millis) -> u64 {
     (stamp.0 << STAMP_SHIFT).max(seen.last(replica) + 1)
 }
 
-/// A sibling whose value is elsewhere.
+/// A sibling that borrows its value.
 struct SiblingRef<'a> {
     dot: Dot,
     time: u64,
@@ -378,12 +389,12 @@ struct SiblingRef<'a> {
 }
 
 impl<'a> SiblingRef<'a> {
-    /// Appends one of a record that has seen this.
+    /// Appends the sibling, encoded relative to `seen`, the context of its record.
     fn write(&self, seen: &Context, out: &mut Vec<u8>) {
         let at = seen.dots().position(|dot| dot.replica == self.dot.replica);
         put_varint(out, at.unwrap_or(0) as u64);
         put_varint(out, seen.last(self.dot.replica) - self.dot.number);
-        // It is the stamp as a rule.
+        // The time usually equals the timestamp in the dot, so encode only the difference.
         let ahead = self.time.wrapping_sub(self.dot.number >> STAMP_SHIFT) as i64;
         put_varint(out, (ahead << 1 ^ ahead >> 63) as u64);
         put_varint(out, self.expires.map_or(0, |expires| expires.0.saturating_add(1)));
@@ -393,11 +404,11 @@ impl<'a> SiblingRef<'a> {
                 out.extend_from_slice(self.value);
             }
             ValueHeld::Freed => put_varint(out, FREED),
-            ValueHeld::Lacked => put_varint(out, LACKED),
+            ValueHeld::Missing => put_varint(out, MISSING),
         }
     }
 
-    /// Takes one from the front, unless it is damaged.
+    /// Consumes a sibling from the front of `rest`. Returns `None` if the encoding is invalid.
     fn read(seen: &Context, rest: &mut &'a [u8]) -> Option<SiblingRef<'a>> {
         let last = seen.dots().nth(usize::try_from(take_varint(rest)?).ok()?)?;
         let number = last.number.checked_sub(take_varint(rest)?).filter(|number| *number > 0)?;
@@ -411,7 +422,7 @@ impl<'a> SiblingRef<'a> {
     }
 }
 
-/// The siblings of a record in bytes, as far as it is not damaged.
+/// An iterator over the siblings of an encoded record. It stops at the first invalid sibling.
 #[derive(Default)]
 struct SiblingRefs<'a> {
     seen: Context,
@@ -436,15 +447,16 @@ impl<'a> Iterator for SiblingRefs<'a> {
     }
 }
 
-/// What stands in the place of a value's length, which is written as an even number, where there is no value.
+/// Markers that replace the length when a sibling has no value. They are odd, while lengths are
+/// encoded as even numbers.
 const FREED: u64 = 1;
-const LACKED: u64 = 3;
+const MISSING: u64 = 3;
 
-/// Takes a value from the front.
+/// Consumes a value, or the marker for a missing value, from the front of `bytes`.
 fn take_value<'a>(bytes: &mut &'a [u8]) -> Option<(ValueHeld, &'a [u8])> {
     match take_varint(bytes)? {
         FREED => Some((ValueHeld::Freed, &[])),
-        LACKED => Some((ValueHeld::Lacked, &[])),
+        MISSING => Some((ValueHeld::Missing, &[])),
         length if length & 1 == 0 => {
             let (value, rest) = bytes.split_at_checked(usize::try_from(length >> 1).ok()?)?;
             *bytes = rest;
@@ -454,23 +466,24 @@ fn take_value<'a>(bytes: &mut &'a [u8]) -> Option<(ValueHeld, &'a [u8])> {
     }
 }
 
-/// What can be told of a record in bytes without making one.
+/// A summary of an encoded record, computed without decoding it into a [`Record`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecordDigest {
-    /// Tells records apart. The dots stand for the values: one that was freed makes no difference, one that is
-    /// lacked does.
+    /// A hash of the record. It covers the dots instead of the values, so a freed value does not
+    /// change it. A [`ValueHeld::Missing`] value does.
     pub sum: u64,
-    /// How many siblings it has.
+    /// The number of siblings.
     pub siblings: u64,
-    /// How long their values are together.
+    /// The total size of the siblings' values in bytes.
     pub value_bytes: usize,
 }
 
 impl RecordDigest {
-    /// That of a record; all zero if there is none.
+    /// Computes the digest of an encoded record. All fields are zero if `record` is empty.
     pub fn of(record: &[u8], hasher: KeyHasher) -> RecordDigest {
         let mut digest = RecordDigest::default();
-        // A damaged one has that of its beginning: records were checked when they came.
+        // Records are validated on arrival. A corrupt record simply gets the digest of its valid
+        // prefix.
         let _ = digest.read(record, hasher);
         digest
     }
@@ -487,8 +500,8 @@ impl RecordDigest {
             }
             self.add(hasher.hash(&from[..from.len() - rest.len()]));
             let (holding, value) = take_value(&mut rest)?;
-            if holding == ValueHeld::Lacked {
-                self.add(LACKED);
+            if holding == ValueHeld::Missing {
+                self.add(MISSING);
             }
             self.value_bytes += value.len();
             from = rest;
@@ -500,18 +513,18 @@ impl RecordDigest {
     }
 
     fn add(&mut self, number: u64) {
-        // Odd factors lose nothing (Steele and Vigna 2021).
+        // Multiplication by an odd constant is a bijection (Steele and Vigna 2021).
         self.sum = (self.sum.rotate_left(29) ^ number).wrapping_mul(0xd134_2543_de82_ef95);
     }
 }
 
-/// There are several values, and the table leaves it to its readers to merge them.
+/// The error for a key with several siblings in a table that leaves merging to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Several;
+pub struct MultipleSiblings;
 
 impl Sibling {
-    /// Whether a reader is shown it at `now`.
-    pub fn lives(&self, now: Millis) -> bool {
+    /// Returns whether the value is held and has not expired at `now`.
+    pub fn is_live(&self, now: Millis) -> bool {
         self.holding == ValueHeld::Held && self.expires.is_none_or(|expires| expires > now)
     }
 
@@ -533,18 +546,18 @@ mod tests {
 
     const REPLICAS: usize = 3;
     const CLIENTS: usize = 3;
-    /// When everything ends that is written.
+    /// The expiry time of every written value.
     const ENDS: Millis = Millis(9);
 
-    /// What happens to one key.
+    /// An event on one key.
     #[derive(Clone, Debug)]
     enum Step {
-        /// A client reads at a replica.
+        /// A client reads from a replica.
         Read {
             client: usize,
             at: usize,
         },
-        /// It writes there what is to replace what it read last.
+        /// A client writes to a replica, with the context of its last read.
         Write {
             client: usize,
             at: usize,
@@ -553,16 +566,16 @@ mod tests {
             client: usize,
             at: usize,
         },
-        /// One replica hears what another holds.
+        /// One replica merges the record of another.
         Merge {
             from: usize,
             at: usize,
         },
-        /// A replica loses its disk and comes back under another id.
+        /// A replica loses its disk and rejoins under a new id.
         Lose {
             at: usize,
         },
-        /// By its clock everything has ended.
+        /// A replica's clock passes the expiry time, and it frees its values.
         Free {
             at: usize,
         },
@@ -581,8 +594,9 @@ mod tests {
         prop::collection::vec(step, 0..40)
     }
 
-    /// The same without any vectors: each replica and each client has the whole set of writes that it has
-    /// seen, and a value is there as long as no replica's set has it without its value.
+    /// A reference model without version vectors. Each replica and client stores the full set of
+    /// writes that it has seen. A value survives a merge unless one side has seen its write and no
+    /// longer holds it.
     #[derive(Clone, Debug, Default)]
     struct Model {
         seen: BTreeSet<Dot>,
@@ -640,8 +654,12 @@ mod tests {
                 Step::Merge { from, at } => {
                     let (record, model) = (self.records[from].clone(), self.models[from].clone());
                     let before = self.records[at].clone();
-                    let news = self.records[at].merge(&record);
-                    assert_eq!(news, before != self.records[at], "it tells whether it changed");
+                    let has_new_writes = self.records[at].merge(&record);
+                    assert_eq!(
+                        has_new_writes,
+                        before != self.records[at],
+                        "it tells whether it changed"
+                    );
                     self.models[at].merge(&model);
                 }
                 Step::Lose { at } => {
@@ -660,12 +678,12 @@ mod tests {
         both
     }
 
-    /// Replicas and clients by name, for histories that were written down.
+    /// The named replicas and clients of a golden script.
     #[derive(Default)]
     struct History {
-        /// Each with its generation.
+        /// The record and generation of each replica.
         replicas: BTreeMap<String, (Record, u32)>,
-        /// What a client has read last.
+        /// The context of each client's last read.
         clients: BTreeMap<String, Context>,
         stamp: u64,
     }
@@ -673,15 +691,21 @@ mod tests {
     impl goldenscript::Runner for History {
         type Command = goldenscript::Command;
 
-        /// `write CLIENT REPLICA VALUE` replaces what the client has read, `delete CLIENT REPLICA` likewise; `read CLIENT REPLICA`; `hear REPLICA OTHER`; `lose REPLICA`: it begins anew; `show
-        /// REPLICA..`.
+        /// Runs one command:
+        ///
+        /// - `write CLIENT REPLICA VALUE` replaces the values that the client has read.
+        /// - `delete CLIENT REPLICA` deletes the values that the client has read.
+        /// - `read CLIENT REPLICA` gives the client the replica's context.
+        /// - `hear REPLICA OTHER` merges the record of `OTHER` into `REPLICA`.
+        /// - `lose REPLICA` restarts the replica with no data.
+        /// - `show REPLICA..` prints the siblings of each replica.
         fn run(
             &mut self,
             command: &goldenscript::Command,
             _: &goldenscript::Context,
         ) -> Result<String, Box<dyn std::error::Error>> {
             let mut args = quorate_testkit::golden::Args::new(command);
-            let words = args.words();
+            let words = args.positional();
             args.end()?;
             let mut out = String::new();
             self.stamp += 1;
@@ -722,13 +746,14 @@ mod tests {
     }
 
     #[test]
-    fn histories_come_out_as_the_papers_say() {
-        quorate_testkit::golden::run_all("tests/scripts/eventual", History::default);
+    fn histories_match_the_papers() {
+        quorate_testkit::golden::run_all("tests/golden/eventual", History::default);
     }
 
-    /// What is kept beside a value that one client writes through three nodes in turn.
+    /// Measures the metadata overhead of a value that one client writes through three nodes in
+    /// turn.
     #[test]
-    fn a_record_takes_few_bytes_beside_its_value() {
+    fn record_overhead_is_small() {
         let (mut record, mut bytes) = (Record::default(), Vec::new());
         for turn in 0..30 {
             let replica = ReplicaId::new(NodeId(turn % 3 + 1), 0);
@@ -742,7 +767,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn one_number_a_replica_tells_as_much_as_all_that_was_seen(steps in steps()) {
+        fn version_vectors_match_full_histories(steps in steps()) {
             let mut world = World::default();
             for step in &steps {
                 world.run(step);
@@ -753,9 +778,10 @@ mod tests {
             }
         }
 
-        /// What is done to bytes comes to the same as what is done to records.
+        /// The fast paths on encoded records give the same results as the operations on decoded
+        /// records.
         #[test]
-        fn bytes_are_merged_and_written_over_like_records(steps in steps(), stamp in 0..9u64) {
+        fn encoded_fast_paths_match_decoded_records(steps in steps(), stamp in 0..9u64) {
             let bytes = |record: &Record| {
                 let mut bytes = Vec::new();
                 record.write_to(&mut bytes);
@@ -764,10 +790,10 @@ mod tests {
             let mut world = World::default();
             steps.iter().for_each(|step| world.run(step));
             for held in &world.records {
-                for told in &world.records {
-                    if let Some(expires) = Record::succeeds(&bytes(told), &bytes(held), &Context::default()) {
-                        prop_assert_eq!(&merged(held, told), told);
-                        prop_assert_eq!(expires, told.expires());
+                for incoming in &world.records {
+                    if let Some(expires) = Record::supersedes(&bytes(incoming), &bytes(held), &Context::default()) {
+                        prop_assert_eq!(&merged(held, incoming), incoming);
+                        prop_assert_eq!(expires, incoming.expires());
                     }
                 }
                 let at = (ReplicaId::new(NodeId(1), 0), Millis(stamp));
@@ -775,13 +801,13 @@ mod tests {
                 written.replace(&held.seen, Some((b"value".to_vec(), None)), at);
                 Record::write_over(&bytes(held), b"value", at, &mut over);
                 prop_assert_eq!(&over, &bytes(&written));
-                prop_assert_eq!(Record::succeeds(&over, &bytes(held), &Context::default()), Some(None));
+                prop_assert_eq!(Record::supersedes(&over, &bytes(held), &Context::default()), Some(None));
                 prop_assert_eq!(Record::only_value(&over), Some((&b"value"[..], None)));
             }
         }
 
         #[test]
-        fn records_may_be_merged_in_any_order_and_often(steps in steps()) {
+        fn merge_is_commutative_associative_and_idempotent(steps in steps()) {
             let mut world = World::default();
             steps.iter().for_each(|step| world.run(step));
             let [a, b, c] = &world.records;
@@ -790,9 +816,10 @@ mod tests {
             prop_assert_eq!(merged(&merged(a, b), c), merged(a, &merged(b, c)));
         }
 
-        /// A value that one replica has freed is the same to the others, and comes back from those that have it.
+        /// Freeing a value does not change the digest, and a merge restores the value from a
+        /// replica that holds it.
         #[test]
-        fn values_that_were_freed_make_no_difference(steps in steps()) {
+        fn freed_values_do_not_change_the_digest(steps in steps()) {
             let hasher = KeyHasher::new(1);
             let digest = |record: &Record| {
                 let mut bytes = Vec::new();
@@ -807,7 +834,8 @@ mod tests {
                 prop_assert_eq!(digest(&freed).sum, digest(record).sum);
                 prop_assert_eq!(digest(&freed).value_bytes, 0);
                 prop_assert_eq!(&merged(&freed, record), record);
-                // One that is told of it before it ends there wants the values.
+                // A replica that receives the record before it expires locally must request the
+                // values.
                 freed.free_expired(Millis(1));
                 prop_assert_eq!(digest(&freed).sum == digest(record).sum, record.siblings().is_empty());
                 prop_assert_eq!(&merged(&freed, record), record);
@@ -815,7 +843,7 @@ mod tests {
         }
 
         #[test]
-        fn a_record_comes_back_from_its_bytes(steps in steps(), damage in any::<(usize, u8)>()) {
+        fn record_encoding_round_trips(steps in steps(), damage in any::<(usize, u8)>()) {
             let mut world = World::default();
             steps.iter().for_each(|step| world.run(step));
             for record in &world.records {

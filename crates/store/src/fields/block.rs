@@ -1,44 +1,48 @@
-//! A block: some tens of elements in one allocation.
+//! A block: a few dozen elements in one allocation.
 //!
 //! ```text
 //! 0       8       16      24      32                                              end
 //! | tags  | names | values| tags  | ..  |          free          | .. | second | first |
 //! |________________________________|                              bodies, from the end
-//!   heads: of eight elements together      a body: | name | value | expiry |
+//!   headers, in groups of eight            a body: | name | value | expiry |
 //! ```
 //!
-//! - An element's **head** is the tag, the low byte of its hash, and a byte for the length of each
-//!   of its parts. The heads of eight elements lie together by columns, so a search looks at eight
-//!   tags in one step of plain arithmetic, and knows how long their bodies are in another.
-//! - **Bodies** lie one before the other from the end, in the order of the heads. So where one is
-//!   follows from the lengths, and is not stored.
-//! - A part of more than [`INLINE_MAX`] bytes is **apart**, in an allocation of its own, and has no
-//!   bytes in the body. These lie in the order of the heads too: the n-th length that says so is
-//!   about the n-th of them.
-//! - Elements with an **expiry** have eight bytes more. The column of its length is there only while
-//!   one of the block's elements has one.
+//! - An element's **header** consists of a tag (the low byte of its hash) and one length byte per
+//!   part. Headers are stored column by column in groups of eight. A search compares eight tags
+//!   with one word operation and sums eight body lengths with another.
 //!
-//! Clones share the allocation until one of them is changed, and what is apart for longer.
+//! - **Bodies** are stored backwards from the end of the block, in header order. Their offsets are
+//!   computed from the lengths instead of being stored.
+//!
+//! - A name or value longer than [`INLINE_MAX`] bytes is stored **out of line** in its own
+//!   allocation, and takes no space in the body. Out-of-line parts are also kept in header order,
+//!   so the n-th out-of-line length byte refers to the n-th part.
+//!
+//! - An **expiry** time adds eight bytes to the body. The length column for expiry times exists
+//!   only while some element in the block has one.
+//!
+//! Clones share the block's allocation until one of them modifies it. Out-of-line parts remain
+//! shared even then.
 
 use crate::item::class;
 use crate::tables::KeyHasher;
 use quorate_base::ids::Millis;
 use std::sync::Arc;
 
-/// Elements whose heads lie together.
+/// The number of headers in a group.
 const LANES: usize = 8;
-/// The longest part that lies in a body.
+/// The maximum length in bytes of a name or value that is stored inline in a body.
 pub(super) const INLINE_MAX: usize = 254;
-/// The length of a part that is apart.
-const APART: u8 = u8::MAX;
-/// Bytes of an expiry.
+/// The length byte that marks an out-of-line part.
+const OUT_OF_LINE: u8 = u8::MAX;
+/// The size of an expiry time in bytes.
 const EXPIRY: usize = size_of::<u64>();
-/// When what never expires does.
+/// The sentinel expiry time that means "never expires".
 pub(super) const NEVER: Millis = Millis(u64::MAX);
-/// What an [`Arc`] has in its allocation beside the content: two counts.
+/// The size in bytes of the two reference counts in an [`Arc`] allocation.
 const ARC_BYTES: usize = 2 * size_of::<usize>();
 
-/// The allocation of an `Arc` with so many bytes.
+/// Returns the allocation size of an `Arc` with `len` bytes of content.
 fn arc_bytes(len: usize) -> usize {
     class((ARC_BYTES + len).next_multiple_of(align_of::<usize>()))
 }
@@ -47,7 +51,7 @@ fn arc_bytes(len: usize) -> usize {
 #[derive(Clone, Copy)]
 pub(super) struct BlockPart<'a> {
     pub(super) bytes: &'a [u8],
-    /// Where it is shared, if it is apart in some block.
+    /// The existing allocation, if the part is already stored out of line in a block.
     shared: Option<&'a Arc<[u8]>>,
 }
 
@@ -57,13 +61,13 @@ impl<'a> BlockPart<'a> {
         BlockPart { bytes, shared: None }
     }
 
-    /// Its length in a head.
+    /// Returns the part's length byte for the header.
     #[inline]
-    fn mark(self) -> u8 {
-        if self.bytes.len() <= INLINE_MAX { self.bytes.len() as u8 } else { APART }
+    fn length_byte(self) -> u8 {
+        if self.bytes.len() <= INLINE_MAX { self.bytes.len() as u8 } else { OUT_OF_LINE }
     }
 
-    /// What of it lies in a body.
+    /// Returns the bytes to store in the body, which are empty for an out-of-line part.
     #[inline]
     fn inline(self) -> &'a [u8] {
         if self.bytes.len() <= INLINE_MAX { self.bytes } else { &[] }
@@ -74,11 +78,11 @@ impl<'a> BlockPart<'a> {
     }
 }
 
-/// What a collection has an entry of.
+/// An element of a block: a hash field or a set member.
 #[derive(Clone, Copy)]
 pub(super) struct StoredField<'a> {
     pub(super) name: BlockPart<'a>,
-    /// Empty in a set.
+    /// The field's value. Empty for a set member.
     pub(super) value: BlockPart<'a>,
     pub(super) expires: Option<Millis>,
 }
@@ -86,23 +90,23 @@ pub(super) struct StoredField<'a> {
 impl<'a> StoredField<'a> {
     #[inline]
     pub(super) fn new(name: &'a [u8], value: &'a [u8], expires: Option<Millis>) -> StoredField<'a> {
-        // The last moment of all is kept for those that never expire.
+        // The maximum timestamp is reserved for `NEVER`.
         let expires = expires.map(|expires| expires.min(Millis(NEVER.0 - 1)));
         StoredField { name: BlockPart::new(name), value: BlockPart::new(value), expires }
     }
 
     #[inline]
-    fn marks(self) -> [u8; 3] {
+    fn length_bytes(self) -> [u8; 3] {
         let expiry = if self.expires.is_some() { EXPIRY as u8 } else { 0 };
-        [self.name.mark(), self.value.mark(), expiry]
+        [self.name.length_byte(), self.value.length_byte(), expiry]
     }
 
-    /// Its parts that are apart, in order.
-    fn apart(self) -> impl Iterator<Item = BlockPart<'a>> {
-        [self.name, self.value].into_iter().filter(|part| part.mark() == APART)
+    /// Returns the element's out-of-line parts, name first.
+    fn out_of_line(self) -> impl Iterator<Item = BlockPart<'a>> {
+        [self.name, self.value].into_iter().filter(|part| part.length_byte() == OUT_OF_LINE)
     }
 
-    /// Bytes of its body.
+    /// Returns the size of the element's body in bytes.
     #[inline]
     fn body(self) -> usize {
         let expiry = if self.expires.is_some() { EXPIRY } else { 0 };
@@ -110,48 +114,56 @@ impl<'a> StoredField<'a> {
     }
 }
 
-/// A place among a block's elements.
+/// The position of an element in a block.
 #[derive(Clone, Copy, Default)]
-pub(super) struct BlockSpot {
+pub(super) struct BlockPosition {
     index: usize,
-    /// Bytes of the bodies before.
+    /// The total size in bytes of the preceding elements' bodies.
     before: usize,
-    /// How many parts of the elements before are apart.
-    apart: usize,
+    /// The number of out-of-line parts in the preceding elements.
+    out_of_line: usize,
 }
 
-/// Parts that are apart.
+/// The out-of-line parts of a block.
 #[derive(Clone, Default)]
-struct Apart {
+struct OutOfLineParts {
     parts: Vec<Arc<[u8]>>,
-    /// Their allocations.
+    /// The total allocation size of the parts in bytes.
     bytes: usize,
 }
 
-/// A block of elements with `COLUMNS` parts beside the expiry: one in a set, two in a hash.
+/// A block of elements. `COLUMNS` is the number of parts per element, excluding the expiry time: 1
+/// for a set and 2 for a hash.
 #[derive(Clone)]
 pub(super) struct Block<const COLUMNS: usize> {
     bytes: Arc<[u8]>,
-    apart: Option<Arc<Apart>>,
-    /// The earliest expiry. There is a column for expiries unless it is [`NEVER`].
-    soonest: Millis,
+    out_of_line: Option<Arc<OutOfLineParts>>,
+    /// The earliest expiry time of any element. The block has an expiry column unless this is
+    /// [`NEVER`].
+    earliest_expiry: Millis,
     len: u32,
-    /// Bytes of all bodies.
+    /// The total size of the bodies in bytes.
     body: u32,
 }
 
 impl<const COLUMNS: usize> Block<COLUMNS> {
-    /// An empty block with room for some bytes of heads and bodies.
-    pub(super) fn with_room(bytes: usize) -> Self {
-        Block { bytes: zeros(room(bytes)), apart: None, soonest: NEVER, len: 0, body: 0 }
+    /// Creates an empty block with capacity for at least `bytes` bytes of headers and bodies.
+    pub(super) fn with_capacity(bytes: usize) -> Self {
+        Block {
+            bytes: zeros(capacity_for(bytes)),
+            out_of_line: None,
+            earliest_expiry: NEVER,
+            len: 0,
+            body: 0,
+        }
     }
 
     #[cold]
-    fn put_apart(&mut self, element: StoredField<'_>) {
-        let apart = Arc::make_mut(self.apart.get_or_insert_default());
-        for part in element.apart() {
-            apart.parts.push(part.to_shared());
-            apart.bytes += arc_bytes(part.bytes.len());
+    fn push_out_of_line(&mut self, element: StoredField<'_>) {
+        let out_of_line = Arc::make_mut(self.out_of_line.get_or_insert_default());
+        for part in element.out_of_line() {
+            out_of_line.parts.push(part.to_shared());
+            out_of_line.bytes += arc_bytes(part.bytes.len());
         }
     }
 
@@ -160,68 +172,68 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
         self.len as usize
     }
 
-    /// The earliest expiry of an element.
+    /// Returns the earliest expiry time of any element.
     #[inline]
-    pub(super) fn soonest(&self) -> Millis {
-        self.soonest
+    pub(super) fn earliest_expiry(&self) -> Millis {
+        self.earliest_expiry
     }
 
-    /// Bytes in use, but for what is apart.
+    /// Returns the number of bytes in use, excluding out-of-line parts.
     #[inline]
     pub(super) fn used(&self) -> usize {
         self.heads(self.len()) + self.body as usize
     }
 
-    /// Bytes in use with another element.
+    /// Returns the number of bytes that would be in use after adding `element`.
     #[inline]
     pub(super) fn used_with(&self, element: StoredField<'_>) -> usize {
         self.heads(self.len() + 1) + self.body as usize + element.body()
     }
 
-    /// The memory held, but for the block's own few words.
+    /// Returns the heap usage in bytes, excluding the `Block` struct itself.
     #[inline]
-    pub(super) fn held(&self) -> usize {
-        let apart = self.apart.as_deref().map_or(0, |apart| {
-            arc_bytes(size_of::<Apart>())
-                + class(apart.parts.capacity() * size_of::<Arc<[u8]>>())
-                + apart.bytes
+    pub(super) fn heap_bytes(&self) -> usize {
+        let out_of_line = self.out_of_line.as_deref().map_or(0, |out_of_line| {
+            arc_bytes(size_of::<OutOfLineParts>())
+                + class(out_of_line.parts.capacity() * size_of::<Arc<[u8]>>())
+                + out_of_line.bytes
         });
-        arc_bytes(self.bytes.len()) + apart
+        arc_bytes(self.bytes.len()) + out_of_line
     }
 
-    /// In how many pieces it is held.
+    /// Returns the number of allocations: the block plus its out-of-line parts.
     pub(super) fn allocations(&self) -> usize {
-        1 + self.apart.as_deref().map_or(0, |apart| apart.parts.len())
+        1 + self.out_of_line.as_deref().map_or(0, |out_of_line| out_of_line.parts.len())
     }
 
     #[inline]
     fn columns(&self) -> usize {
-        // Members of a set do not expire, and this is known when the code is compiled.
-        COLUMNS + usize::from(COLUMNS > 1 && self.soonest != NEVER)
+        // Set members never expire, so for sets this is a compile-time constant.
+        COLUMNS + usize::from(COLUMNS > 1 && self.earliest_expiry != NEVER)
     }
 
-    /// Bytes of the heads that lie together.
+    /// Returns the size of one header group in bytes.
     #[inline]
     fn stride(&self) -> usize {
         LANES * (1 + self.columns())
     }
 
-    /// Bytes of the heads of so many elements.
+    /// Returns the size in bytes of the headers for `len` elements.
     #[inline]
     fn heads(&self, len: usize) -> usize {
         len.div_ceil(LANES) * self.stride()
     }
 
-    /// The heads by groups, of so many columns with that of the tags.
+    /// Returns the header groups. `WIDTH` is the number of columns, including the tag column.
     #[inline(always)]
     fn groups<const WIDTH: usize>(&self) -> &[[[u8; LANES]; WIDTH]] {
         let groups = self.bytes.as_chunks().0.as_chunks().0;
         &groups[..self.len().div_ceil(LANES)]
     }
 
-    /// Where the element of this name is.
+    /// Returns the position of the element called `name`.
     #[inline]
-    pub(super) fn find(&self, hash: u64, name: &[u8]) -> Option<BlockSpot> {
+    pub(super) fn find(&self, hash: u64, name: &[u8]) -> Option<BlockPosition> {
         match self.columns() {
             1 => self.find_among(self.groups::<2>(), hash, name),
             2 => self.find_among(self.groups::<3>(), hash, name),
@@ -235,16 +247,16 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
         groups: &[[[u8; LANES]; WIDTH]],
         hash: u64,
         name: &[u8],
-    ) -> Option<BlockSpot> {
-        let (tags, lengths) = (splat(hash as u8), splat(BlockPart::new(name).mark()));
+    ) -> Option<BlockPosition> {
+        let (tags, lengths) = (splat(hash as u8), splat(BlockPart::new(name).length_byte()));
         for (at, group) in groups.iter().enumerate() {
             let [tag, length] = [group[0], group[1]].map(u64::from_le_bytes);
             let mut alike = zeros_of((tag ^ tags) | (length ^ lengths));
             while alike != 0 {
                 let index = at * LANES + alike.trailing_zeros() as usize / 8;
-                // Behind the last element there are heads without one.
+                // The last group may have unused lanes after the last element.
                 if index < self.len() {
-                    let spot = self.spot_among(groups, index);
+                    let spot = self.position_among(groups, index);
                     if self.element(spot).name.bytes == name {
                         return Some(spot);
                     }
@@ -255,47 +267,47 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
         None
     }
 
-    /// The spot of an element by its number.
+    /// Returns the position of the element at `index`.
     #[inline]
-    fn spot(&self, index: usize) -> BlockSpot {
+    fn position(&self, index: usize) -> BlockPosition {
         match self.columns() {
-            1 => self.spot_among(self.groups::<2>(), index),
-            2 => self.spot_among(self.groups::<3>(), index),
-            _ => self.spot_among(self.groups::<4>(), index),
+            1 => self.position_among(self.groups::<2>(), index),
+            2 => self.position_among(self.groups::<3>(), index),
+            _ => self.position_among(self.groups::<4>(), index),
         }
     }
 
     #[inline(always)]
-    fn spot_among<const WIDTH: usize>(
+    fn position_among<const WIDTH: usize>(
         &self,
         groups: &[[[u8; LANES]; WIDTH]],
         index: usize,
-    ) -> BlockSpot {
-        let mut spot = BlockSpot { index, before: 0, apart: 0 };
+    ) -> BlockPosition {
+        let mut spot = BlockPosition { index, before: 0, out_of_line: 0 };
         let mut add = |group: &[[u8; LANES]; WIDTH], lanes: u64| {
             let lengths = group[1..].iter().map(|lengths| u64::from_le_bytes(*lengths) & lanes);
             spot.before += sum(lengths.clone());
-            if self.apart.is_some() {
-                let apart = lengths.map(|lengths| zeros_of(!lengths).count_ones() as usize);
-                spot.apart += apart.sum::<usize>();
+            if self.out_of_line.is_some() {
+                let out_of_line = lengths.map(|lengths| zeros_of(!lengths).count_ones() as usize);
+                spot.out_of_line += out_of_line.sum::<usize>();
             }
         };
         groups[..index / LANES].iter().for_each(|group| add(group, u64::MAX));
         if !index.is_multiple_of(LANES) {
             add(&groups[index / LANES], first_lanes(index % LANES));
         }
-        spot.before -= spot.apart * usize::from(APART);
+        spot.before -= spot.out_of_line * usize::from(OUT_OF_LINE);
         spot
     }
 
-    /// Where the element's head begins: its tag.
+    /// Returns the byte offset of the tag of the element at `index`.
     #[inline]
     fn head(&self, index: usize) -> usize {
         index / LANES * self.stride() + index % LANES
     }
 
     #[inline(always)]
-    fn marks(&self, index: usize) -> [u8; 3] {
+    fn length_bytes(&self, index: usize) -> [u8; 3] {
         let head = self.head(index);
         let mut marks = [0; 3];
         marks[0] = self.bytes[head + LANES];
@@ -308,16 +320,16 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
         marks
     }
 
-    /// The element at a spot.
+    /// Returns the element at `position`.
     #[inline]
-    pub(super) fn element(&self, spot: BlockSpot) -> StoredField<'_> {
+    pub(super) fn element(&self, spot: BlockPosition) -> StoredField<'_> {
         self.next(&mut { spot })
     }
 
-    /// The element at a spot, which becomes that of the next one.
+    /// Returns the element at `position` and advances `position` to the next element.
     #[inline(always)]
-    fn next(&self, spot: &mut BlockSpot) -> StoredField<'_> {
-        let marks = self.marks(spot.index);
+    fn next(&self, spot: &mut BlockPosition) -> StoredField<'_> {
+        let marks = self.length_bytes(spot.index);
         let [name, value, expiry] = marks.map(inline_len);
         let end = self.bytes.len() - spot.before;
         let (name, rest) = self.bytes[end - name - value - expiry..end].split_at(name);
@@ -329,45 +341,45 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
         };
         spot.index += 1;
         spot.before += name.len() + rest.len();
-        if let Some(apart) = &self.apart {
+        if let Some(out_of_line) = &self.out_of_line {
             for (mark, part) in [(marks[0], &mut element.name), (marks[1], &mut element.value)] {
-                if mark == APART {
-                    let shared = &apart.parts[spot.apart];
+                if mark == OUT_OF_LINE {
+                    let shared = &out_of_line.parts[spot.out_of_line];
                     *part = BlockPart { bytes: shared, shared: Some(shared) };
-                    spot.apart += 1;
+                    spot.out_of_line += 1;
                 }
             }
         }
         element
     }
 
-    /// The element with this number, in the order in which they came.
+    /// Returns the element at `index` in insertion order.
     pub(super) fn nth(&self, index: usize) -> StoredField<'_> {
-        self.element(self.spot(index))
+        self.element(self.position(index))
     }
 
-    /// The hashes of all elements, in that order.
+    /// Returns the hashes of all elements in insertion order.
     pub(super) fn hashes(&self, hasher: &KeyHasher) -> Vec<u64> {
         let mut hashes = Vec::with_capacity(self.len());
         hashes.extend(self.iter().map(|element| hasher.hash(element.name.bytes)));
         hashes
     }
 
-    /// All elements, in that order.
+    /// Returns all elements in insertion order.
     #[inline]
     pub(super) fn iter(&self) -> impl Iterator<Item = StoredField<'_>> + Clone {
-        let mut spot = BlockSpot::default();
+        let mut spot = BlockPosition::default();
         (0..self.len).map(move |_| self.next(&mut spot))
     }
 
-    /// Adds an element that is not there.
+    /// Appends an element, which must not already be present.
     pub(super) fn push(&mut self, hash: u64, element: StoredField<'_>) {
-        if element.expires.is_some_and(|expires| expires < self.soonest) {
-            self.set_soonest(element.expires.unwrap_or(NEVER));
+        if element.expires.is_some_and(|expires| expires < self.earliest_expiry) {
+            self.set_earliest_expiry(element.expires.unwrap_or(NEVER));
         }
         let needed = self.used_with(element);
         if needed > self.bytes.len() {
-            self.resize(room(needed));
+            self.resize(capacity_for(needed));
         }
         let (head, stride, columns) = (self.head(self.len()), self.stride(), self.columns());
         let bytes = Arc::make_mut(&mut self.bytes);
@@ -375,7 +387,7 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
             bytes[head..head + stride].fill(0);
         }
         bytes[head] = hash as u8;
-        let [name, value, expiry] = element.marks();
+        let [name, value, expiry] = element.length_bytes();
         bytes[head + LANES] = name;
         if COLUMNS > 1 {
             bytes[head + 2 * LANES] = value;
@@ -385,17 +397,19 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
         }
         let (end, body) = (bytes.len() - self.body as usize, element.body());
         write_body(&mut bytes[end - body..end], element);
-        if name == APART || value == APART {
-            self.put_apart(element);
+        if name == OUT_OF_LINE || value == OUT_OF_LINE {
+            self.push_out_of_line(element);
         }
         self.len += 1;
         self.body += body as u32;
     }
 
-    /// Replaces an element by one of the same name.
-    pub(super) fn replace(&mut self, spot: BlockSpot, hash: u64, element: StoredField<'_>) {
+    /// Replaces the element at `position` with one of the same name.
+    pub(super) fn replace(&mut self, spot: BlockPosition, hash: u64, element: StoredField<'_>) {
         let old = self.element(spot);
-        if old.marks() != element.marks() || old.expires != element.expires || self.apart.is_some()
+        if old.length_bytes() != element.length_bytes()
+            || old.expires != element.expires
+            || self.out_of_line.is_some()
         {
             self.remove(spot);
             self.push(hash, element);
@@ -405,17 +419,17 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
         write_body(&mut Arc::make_mut(&mut self.bytes)[end - body..end], element);
     }
 
-    /// Removes the element at a spot.
-    pub(super) fn remove(&mut self, spot: BlockSpot) {
+    /// Removes the element at `position`.
+    pub(super) fn remove(&mut self, spot: BlockPosition) {
         let element = self.element(spot);
         let (body, expires) = (element.body(), element.expires);
-        let apart = element.apart().count();
+        let out_of_line = element.out_of_line().count();
         let (len, stride, columns) = (self.len(), self.stride(), self.columns());
         let end = self.bytes.len() - spot.before;
         let first = self.bytes.len() - self.body as usize;
         let bytes = Arc::make_mut(&mut self.bytes);
         bytes.copy_within(first..end - body, first + body);
-        // All heads behind move to the lane before.
+        // Shift all following headers down by one lane.
         let groups = len.div_ceil(LANES);
         for column in 0..=columns {
             let mut kept = first_lanes(spot.index % LANES);
@@ -428,44 +442,44 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
                 kept = 0;
             }
         }
-        if apart > 0
-            && let Some(shared) = &mut self.apart
+        if out_of_line > 0
+            && let Some(shared) = &mut self.out_of_line
         {
             let parts = Arc::make_mut(shared);
-            for part in parts.parts.drain(spot.apart..spot.apart + apart) {
+            for part in parts.parts.drain(spot.out_of_line..spot.out_of_line + out_of_line) {
                 parts.bytes -= arc_bytes(part.len());
             }
             if parts.parts.is_empty() {
-                self.apart = None;
+                self.out_of_line = None;
             }
         }
         self.len -= 1;
         self.body -= body as u32;
-        if expires == Some(self.soonest) {
-            let soonest = self.iter().filter_map(|element| element.expires).min();
-            self.set_soonest(soonest.unwrap_or(NEVER));
+        if expires == Some(self.earliest_expiry) {
+            let earliest_expiry = self.iter().filter_map(|element| element.expires).min();
+            self.set_earliest_expiry(earliest_expiry.unwrap_or(NEVER));
         }
         if self.used() * 4 < self.bytes.len() * 3 {
-            self.resize(room(self.used()));
+            self.resize(capacity_for(self.used()));
         }
     }
 
-    /// Notes another earliest expiry; makes or removes the column of expiries when it is the first
-    /// or was the last.
-    fn set_soonest(&mut self, soonest: Millis) {
-        if (self.soonest == NEVER) == (soonest == NEVER) {
-            self.soonest = soonest;
+    /// Sets the earliest expiry time. Rebuilds the block if the expiry column has to be added or
+    /// removed.
+    fn set_earliest_expiry(&mut self, earliest_expiry: Millis) {
+        if (self.earliest_expiry == NEVER) == (earliest_expiry == NEVER) {
+            self.earliest_expiry = earliest_expiry;
             return;
         }
-        let mut other = Block { soonest, ..Block::with_room(0) };
-        other.resize(room(other.heads(self.len()) + self.body as usize));
+        let mut other = Block { earliest_expiry, ..Block::with_capacity(0) };
+        other.resize(capacity_for(other.heads(self.len()) + self.body as usize));
         for (index, element) in self.iter().enumerate() {
             other.push(self.bytes[self.head(index)].into(), element);
         }
         *self = other;
     }
 
-    /// Moves heads and bodies to an allocation with room for so many bytes.
+    /// Moves the headers and bodies to a new allocation of `len` bytes.
     fn resize(&mut self, len: usize) {
         let (heads, body) = (self.heads(self.len()), self.body as usize);
         let mut bytes = zeros(len);
@@ -476,10 +490,10 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
     }
 }
 
-/// How much of a part of this length lies in a body.
+/// Returns the number of body bytes used by a part with this length byte.
 #[inline]
 fn inline_len(mark: u8) -> usize {
-    if mark == APART { 0 } else { mark.into() }
+    if mark == OUT_OF_LINE { 0 } else { mark.into() }
 }
 
 fn write_body(body: &mut [u8], element: StoredField<'_>) {
@@ -492,8 +506,8 @@ fn write_body(body: &mut [u8], element: StoredField<'_>) {
     }
 }
 
-/// How many bytes a block has that needs so many: no allocation of the allocator's is used in part.
-pub(super) const fn room(needed: usize) -> usize {
+/// Rounds `needed` up to a block capacity that exactly fills an allocator size class.
+pub(super) const fn capacity_for(needed: usize) -> usize {
     class(ARC_BYTES + needed) - ARC_BYTES
 }
 
@@ -501,13 +515,13 @@ fn zeros(len: usize) -> Arc<[u8]> {
     std::iter::repeat_n(0, len).collect()
 }
 
-/// One column of a group, the first lane lowest.
+/// Returns one column of a header group as a word, with the first lane in the lowest byte.
 #[inline]
 fn word(group: &[u8], column: usize) -> u64 {
     group[column * LANES..].first_chunk().map_or(0, |&lanes| u64::from_le_bytes(lanes))
 }
 
-/// The bytes of so many lanes.
+/// Returns a mask that selects the bytes of the first `lanes` lanes.
 #[inline]
 fn first_lanes(lanes: usize) -> u64 {
     if lanes < LANES { (1 << (8 * lanes)) - 1 } else { u64::MAX }
@@ -518,14 +532,14 @@ fn splat(byte: u8) -> u64 {
     u64::from_ne_bytes([byte; 8])
 }
 
-/// The highest bit of each byte that is zero.
+/// Returns a word with the high bit set in each byte that is zero in `word`.
 #[inline]
 fn zeros_of(word: u64) -> u64 {
     const LOW: u64 = u64::from_ne_bytes([0x7f; 8]);
     !(((word & LOW) + LOW) | word | LOW)
 }
 
-/// The sum of the bytes of a few words.
+/// Returns the sum of all bytes in a few words.
 #[inline(always)]
 fn sum(words: impl Iterator<Item = u64>) -> usize {
     const EVEN: u64 = 0x00ff_00ff_00ff_00ff;

@@ -1,29 +1,32 @@
-//! A region: up to some hundred blocks, in the order of their elements' hashes.
+//! A region: up to a few hundred blocks in hash order.
 //!
-//! Blocks split and merge by themselves, and regions too, so no order in which elements come makes
-//! one long: not even that of the hashes, in which elements come that were scanned elsewhere.
+//! Each block and region splits and merges independently, so no insertion order makes one
+//! oversized. This includes ascending hash order, which occurs when elements are copied from a scan
+//! of another collection.
 
-use super::block::{Block, BlockSpot, NEVER, StoredField, room};
+use super::block::{Block, BlockPosition, NEVER, StoredField, capacity_for};
 use crate::SMALL_BLOCKS;
 use crate::tables::KeyHasher;
 use quorate_base::ids::Millis;
 
-/// Bytes of a block that splits rather than having more. Its allocation is one of 2 KiB.
-const SPLIT_BYTES: usize = room(if SMALL_BLOCKS { 200 } else { 2000 });
-/// Bytes of a block that merges with a neighbour, and of what they make at most.
+/// The size in bytes above which a block splits. A full block fills a 2 KiB allocation.
+const SPLIT_BYTES: usize = capacity_for(if SMALL_BLOCKS { 200 } else { 2000 });
+/// The size in bytes below which a block tries to merge with a neighbour. The merged block may use
+/// at most `MERGED_BYTES`.
 const MERGE_BYTES: usize = SPLIT_BYTES / 4;
 const MERGED_BYTES: usize = SPLIT_BYTES * 3 / 4;
 
-/// The part of a hash by which blocks and regions are ordered: its top half.
+/// Returns the hash prefix (the top 32 bits), which orders blocks and regions.
 #[inline]
 pub(super) fn place(hash: u64) -> u32 {
     (hash >> 32) as u32
 }
 
-/// The last of some ranges that begins at or before a place. The first begins before it, and the
-/// last ends with `end`.
+/// Returns the index of the range that contains the hash prefix `place`. The ranges begin at
+/// `starts`, the first at or before `place`, and the last one ends at `end`.
 ///
-/// Hashes are spread evenly, so it is near to where one would think.
+/// Hashes are uniformly distributed, so interpolation usually lands near the result. Otherwise this
+/// falls back to binary search.
 #[inline]
 pub(super) fn range_of(starts: &[u32], end: u32, place: u32) -> usize {
     const NEAR: usize = 16;
@@ -42,9 +45,10 @@ pub(super) fn range_of(starts: &[u32], end: u32, place: u32) -> usize {
     starts.partition_point(|&start| start <= place).saturating_sub(1)
 }
 
-/// Keeps the least of some moments, one of which changed.
+/// Updates the cached minimum `least` after one timestamp changed from `before` to `after`. Rescans
+/// `all` only if the old minimum increased.
 #[inline]
-pub(super) fn follow(
+pub(super) fn update_minimum(
     least: &mut Millis,
     (before, after): (Millis, Millis),
     all: impl Iterator<Item = Millis>,
@@ -56,7 +60,8 @@ pub(super) fn follow(
     }
 }
 
-/// The least of some moments, none of which is before `bound`.
+/// Returns the minimum of `all`. No timestamp may be less than `bound`, which lets the search stop
+/// early.
 fn least_of(all: impl Iterator<Item = Millis>, bound: Millis) -> Millis {
     let mut least = NEVER;
     for moment in all {
@@ -68,29 +73,29 @@ fn least_of(all: impl Iterator<Item = Millis>, bound: Millis) -> Millis {
     least
 }
 
-/// Blocks one after the other in the order of hashes.
+/// A sequence of blocks in hash order.
 #[derive(Clone)]
 pub(super) struct Region<const COLUMNS: usize> {
-    /// Where the elements of each block begin.
+    /// The first hash prefix covered by each block.
     starts: Vec<u32>,
     blocks: Vec<Block<COLUMNS>>,
     len: usize,
-    /// What the blocks hold.
-    held: usize,
-    soonest: Millis,
+    /// The heap usage of all blocks in bytes.
+    heap_bytes: usize,
+    earliest_expiry: Millis,
 }
 
 impl<const COLUMNS: usize> Region<COLUMNS> {
-    /// A region of one empty block.
+    /// Creates a region with one empty block.
     pub(super) fn new(start: u32) -> Self {
-        Region::with(vec![start], vec![Block::with_room(0)])
+        Region::with(vec![start], vec![Block::with_capacity(0)])
     }
 
     fn with(starts: Vec<u32>, blocks: Vec<Block<COLUMNS>>) -> Self {
         let len = blocks.iter().map(Block::len).sum();
-        let held = blocks.iter().map(Block::held).sum();
-        let soonest = blocks.iter().map(Block::soonest).min().unwrap_or(NEVER);
-        Region { starts, blocks, len, held, soonest }
+        let heap_bytes = blocks.iter().map(Block::heap_bytes).sum();
+        let earliest_expiry = blocks.iter().map(Block::earliest_expiry).min().unwrap_or(NEVER);
+        Region { starts, blocks, len, heap_bytes, earliest_expiry }
     }
 
     #[inline]
@@ -99,13 +104,13 @@ impl<const COLUMNS: usize> Region<COLUMNS> {
     }
 
     #[inline]
-    pub(super) fn soonest(&self) -> Millis {
-        self.soonest
+    pub(super) fn earliest_expiry(&self) -> Millis {
+        self.earliest_expiry
     }
 
-    /// The memory held.
-    pub(super) fn held(&self) -> usize {
-        self.held
+    /// Returns the memory usage in bytes.
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.heap_bytes
             + size_of::<Self>()
             + self.starts.capacity() * size_of::<u32>()
             + self.blocks.capacity() * size_of::<Block<COLUMNS>>()
@@ -116,43 +121,49 @@ impl<const COLUMNS: usize> Region<COLUMNS> {
         &self.blocks
     }
 
-    /// Which block has the elements of a place. `end` is the last place of the region.
+    /// Returns the index of the block that covers the hash prefix `place`. `end` is the last prefix
+    /// that the region covers.
     #[inline]
     pub(super) fn block_at(&self, end: u32, place: u32) -> usize {
         range_of(&self.starts, end, place)
     }
 
-    /// Where the block after this one begins, if there is one.
+    /// Returns the first hash prefix of the block after `at`, if there is one.
     #[inline]
     pub(super) fn start_after(&self, at: usize) -> Option<u32> {
         self.starts.get(at + 1).copied()
     }
 
-    /// Changes a block, and notes what that changes here.
+    /// Applies `change` to a block and updates the region's cached totals.
     #[inline]
     fn edit<R>(&mut self, at: usize, change: impl FnOnce(&mut Block<COLUMNS>) -> R) -> R {
         let block = &mut self.blocks[at];
-        let (len, held, soonest) = (block.len(), block.held(), block.soonest());
+        let (len, held, earliest_expiry) =
+            (block.len(), block.heap_bytes(), block.earliest_expiry());
         let result = change(block);
         self.len = self.len + block.len() - len;
-        self.held = self.held + block.held() - held;
-        let change = (soonest, block.soonest());
-        follow(&mut self.soonest, change, self.blocks.iter().map(Block::soonest));
+        self.heap_bytes = self.heap_bytes + block.heap_bytes() - held;
+        let change = (earliest_expiry, block.earliest_expiry());
+        update_minimum(
+            &mut self.earliest_expiry,
+            change,
+            self.blocks.iter().map(Block::earliest_expiry),
+        );
         result
     }
 
-    /// Replaces an element of a block by one of the same name.
+    /// Replaces an element of block `at` with one of the same name.
     pub(super) fn replace(
         &mut self,
         at: usize,
-        spot: BlockSpot,
+        spot: BlockPosition,
         hash: u64,
         element: StoredField<'_>,
     ) {
         self.edit(at, |block| block.replace(spot, hash, element));
     }
 
-    /// Adds an element that is not there. The block has its place.
+    /// Adds an element that is not yet present. Block `at` must cover its hash.
     pub(super) fn push(
         &mut self,
         mut at: usize,
@@ -167,8 +178,9 @@ impl<const COLUMNS: usize> Region<COLUMNS> {
         self.edit(at, |block| block.push(hash, element));
     }
 
-    /// Removes an element of a block.
-    pub(super) fn remove(&mut self, at: usize, spot: BlockSpot, hasher: &KeyHasher) {
+    /// Removes an element from block `at`, and merges the block with a neighbour if it has become
+    /// small.
+    pub(super) fn remove(&mut self, at: usize, spot: BlockPosition, hasher: &KeyHasher) {
         self.edit(at, |block| block.remove(spot));
         if self.blocks[at].used() >= MERGE_BYTES {
             return;
@@ -179,21 +191,24 @@ impl<const COLUMNS: usize> Region<COLUMNS> {
         };
         if let Some(left) = [Some(at), at.checked_sub(1)].into_iter().flatten().find(merged) {
             let parts = [&self.blocks[left], &self.blocks[left + 1]];
-            let mut block = Block::with_room(parts[0].used() + parts[1].used());
+            let mut block = Block::with_capacity(parts[0].used() + parts[1].used());
             for element in parts.into_iter().flat_map(Block::iter) {
                 block.push(hasher.hash(element.name.bytes), element);
             }
-            self.held = self.held + block.held() - parts[0].held() - parts[1].held();
+            self.heap_bytes = self.heap_bytes + block.heap_bytes()
+                - parts[0].heap_bytes()
+                - parts[1].heap_bytes();
             self.blocks[left] = block;
             self.blocks.remove(left + 1);
             self.starts.remove(left + 1);
         }
     }
 
-    /// Makes two blocks of one that is full, unless all its elements have one place.
+    /// Splits a full block, unless all its elements have the same hash prefix.
     ///
-    /// Where the next element is behind all others it gets a block of its own: elements that come in
-    /// order, as in the pieces of a snapshot, leave full blocks.
+    /// If the incoming prefix `next` is greater than all existing ones, a new empty block is
+    /// started for it instead. Inserting in hash order, as when loading a snapshot, therefore
+    /// leaves full blocks.
     #[cold]
     fn split_block(&mut self, at: usize, next: u32, hasher: &KeyHasher) {
         let block = &self.blocks[at];
@@ -204,7 +219,7 @@ impl<const COLUMNS: usize> Region<COLUMNS> {
         let mut places: Vec<u32> = hashes.iter().map(|&hash| place(hash)).collect();
         let (before, &mut median, after) = places.select_nth_unstable(hashes.len() / 2);
         if median < next && after.iter().all(|&place| place < next) {
-            self.insert_block(at + 1, next, Block::with_room(0));
+            self.insert_block(at + 1, next, Block::with_capacity(0));
             return;
         }
         let start = if before.iter().any(|&place| place < median) {
@@ -214,23 +229,24 @@ impl<const COLUMNS: usize> Region<COLUMNS> {
         } else {
             return;
         };
-        let mut parts = [(); 2].map(|()| Block::with_room(block.used() / 2));
+        let mut parts = [(); 2].map(|()| Block::with_capacity(block.used() / 2));
         for (hash, element) in hashes.into_iter().zip(block.iter()) {
             parts[usize::from(place(hash) >= start)].push(hash, element);
         }
         let [left, right] = parts;
-        self.held = self.held + left.held() - block.held();
+        self.heap_bytes = self.heap_bytes + left.heap_bytes() - block.heap_bytes();
         self.blocks[at] = left;
         self.insert_block(at + 1, start, right);
     }
 
     fn insert_block(&mut self, at: usize, start: u32, block: Block<COLUMNS>) {
-        self.held += block.held();
+        self.heap_bytes += block.heap_bytes();
         self.blocks.insert(at, block);
         self.starts.insert(at, start);
     }
 
-    /// Cuts the second half off, and says where it begins.
+    /// Splits off the second half of the blocks. Returns the first hash prefix of the new region,
+    /// and the region.
     pub(super) fn split(&mut self) -> (u32, Self) {
         let middle = self.blocks.len() / 2;
         let right = Region::with(self.starts.split_off(middle), self.blocks.split_off(middle));
@@ -241,45 +257,48 @@ impl<const COLUMNS: usize> Region<COLUMNS> {
         (right.starts[0], right)
     }
 
-    /// Appends the region that follows.
+    /// Appends the blocks of the next region.
     pub(super) fn append(&mut self, next: &Self) {
         self.starts.extend_from_slice(&next.starts);
         self.blocks.extend_from_slice(&next.blocks);
         self.len += next.len;
-        self.held += next.held;
-        self.soonest = self.soonest.min(next.soonest);
+        self.heap_bytes += next.heap_bytes;
+        self.earliest_expiry = self.earliest_expiry.min(next.earliest_expiry);
     }
 
-    /// Frees some of the last blocks and what they have apart, about so many allocations. False:
-    /// nothing is left.
+    /// Frees blocks from the end, including their out-of-line parts, until about `most` allocations
+    /// are released. Returns whether any blocks remain.
     pub(super) fn shrink(&mut self, mut most: usize) -> bool {
         while most > 0
             && let Some(last) = self.blocks.pop()
         {
             self.starts.pop();
-            self.held -= last.held();
+            self.heap_bytes -= last.heap_bytes();
             self.len -= last.len();
             most = most.saturating_sub(last.allocations());
         }
         !self.blocks.is_empty()
     }
 
-    /// Asserts what must hold; `end` is the last place.
+    /// Asserts the region's invariants. `end` is the last hash prefix that it covers.
     #[cfg(test)]
     pub(super) fn check(&self, start: u32, end: u32, hasher: &KeyHasher) {
         assert_eq!(self.starts.len(), self.blocks.len());
         assert_eq!(self.starts.first(), Some(&start));
         assert_eq!(self.len, self.blocks.iter().map(Block::len).sum::<usize>());
-        assert_eq!(self.held, self.blocks.iter().map(Block::held).sum::<usize>());
-        assert_eq!(Some(self.soonest), self.blocks.iter().map(Block::soonest).min());
+        assert_eq!(self.heap_bytes, self.blocks.iter().map(Block::heap_bytes).sum::<usize>());
+        assert_eq!(
+            Some(self.earliest_expiry),
+            self.blocks.iter().map(Block::earliest_expiry).min()
+        );
         for (at, block) in self.blocks.iter().enumerate() {
             let end = self.starts.get(at + 1).map_or(end, |next| next - 1);
             for hash in block.hashes(hasher) {
                 assert!((self.starts[at]..=end).contains(&place(hash)), "out of its block");
                 assert_eq!(range_of(&self.starts, end, place(hash)), at);
             }
-            let soonest = block.iter().filter_map(|element| element.expires).min();
-            assert_eq!(soonest.unwrap_or(NEVER), block.soonest());
+            let earliest_expiry = block.iter().filter_map(|element| element.expires).min();
+            assert_eq!(earliest_expiry.unwrap_or(NEVER), block.earliest_expiry());
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Large hashes and sets beside plain models, in blocks so small that all of them split and merge.
+//! Tests of large hashes and sets against simple models, with blocks small enough to split and
+//! merge often.
 
 use super::*;
 use proptest::collection::vec;
@@ -15,20 +16,20 @@ fn owned(field: Field<'_>) -> (Vec<u8>, (Vec<u8>, Option<Millis>)) {
     (field.name.to_vec(), (field.value.to_vec(), field.expires))
 }
 
-/// Asserts that the hash is the model, whatever way one looks.
-fn same(fields: &Fields, model: &Model) {
+/// Asserts that the hash is valid and matches the model.
+fn assert_matches_model(fields: &Fields, model: &Model) {
     fields.tree.check();
     assert_eq!(fields.len(), model.len());
     let all: Vec<_> = fields.iter().map(owned).collect();
     assert_eq!(all.len(), model.len());
     assert_eq!(&all.into_iter().collect::<Model>(), model);
-    assert_eq!(fields.soonest(), model.values().filter_map(|(_, expires)| *expires).min());
+    assert_eq!(fields.earliest_expiry(), model.values().filter_map(|(_, expires)| *expires).min());
 }
 
 #[derive(Clone, Debug)]
 enum Edit {
     Insert(Vec<u8>, Vec<u8>, Option<u64>),
-    /// So many fields at once.
+    /// A bulk insert: the first field number, the count and the value.
     Many(u16, u8, Vec<u8>),
     Remove(Vec<u8>),
     RemoveMany(u16, u8),
@@ -100,7 +101,7 @@ fn apply(edit: Edit, fields: &mut Fields, model: &mut Model) {
             };
             let live = model.values().filter(|field| !due(field)).count();
             assert_eq!((fields.live(now), fields.has_live(now)), (live, live > 0));
-            // Whatever its blocks are, an equal hash loses the same fields.
+            // An equal hash with a different block layout must expire the same fields.
             let mut other = Fields::new(hasher());
             model.iter().for_each(|(name, (value, expires))| {
                 other.insert(name, value, *expires);
@@ -129,7 +130,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_hash_is_its_model_and_clones_stay_what_they_were(edits in vec(edit(), 0..80)) {
+    fn hash_matches_model_and_clones_are_isolated(edits in vec(edit(), 0..80)) {
         let (mut fields, mut model) = (Fields::new(hasher()), Model::new());
         let mut clones = Vec::new();
         for edit in edits {
@@ -139,21 +140,21 @@ proptest! {
             apply(edit, &mut fields, &mut model);
             fields.tree.check();
         }
-        same(&fields, &model);
+        assert_matches_model(&fields, &model);
         for (clone, model) in &clones {
-            same(clone, model);
+            assert_matches_model(clone, model);
         }
-        // Those that are left may be changed too.
+        // The clones must also be writable.
         for (mut clone, mut model) in clones {
             apply(Edit::RemoveMany(0, 200), &mut clone, &mut model);
-            same(&clone, &model);
+            assert_matches_model(&clone, &model);
         }
         while fields.shrink() {}
         assert_eq!((fields.len(), fields.tree.bytes() > 4096), (0, false));
     }
 
     #[test]
-    fn pieces_of_any_length_make_the_same_hash(
+    fn pieces_of_any_size_round_trip(
         edits in vec(edit(), 0..30),
         budget in 0..5000usize,
         damage in vec((any::<proptest::sample::Index>(), any::<u8>()), 0..3),
@@ -169,7 +170,7 @@ proptest! {
             assert!(piece.is_empty() == fields.is_empty());
             copy.take(&piece).unwrap();
             other.take(&piece).unwrap();
-            // Whatever is made of damaged bytes is a hash.
+            // Decoding corrupt bytes must still leave a structurally valid hash.
             for (index, byte) in damage.iter().filter(|_| !model.is_empty()) {
                 let index = index.index(piece.len());
                 piece[index] = *byte;
@@ -184,12 +185,12 @@ proptest! {
                 None => break,
             }
         }
-        same(&copy, &model);
-        same(&other, &model);
+        assert_matches_model(&copy, &model);
+        assert_matches_model(&other, &model);
     }
 
     #[test]
-    fn a_scan_meets_what_is_there_throughout(
+    fn scan_visits_fields_present_throughout(
         first in vec(edit(), 0..20),
         between in vec(edit(), 0..60),
         budget in 1..40usize,
@@ -217,7 +218,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_a_piece_or_refused(piece in vec(prop_oneof![0..6u8, any::<u8>()], 0..60)) {
+    fn random_piece_is_rejected_or_round_trips(piece in vec(prop_oneof![0..6u8, any::<u8>()], 0..60)) {
         let (mut fields, mut members) = (Fields::new(hasher()), MemberSet::new(hasher()));
         if fields.take(&piece).is_ok() {
             let mut back = Vec::new();
@@ -260,18 +261,18 @@ proptest! {
 }
 
 #[test]
-fn each_member_is_as_likely() {
+fn pick_is_uniform() {
     let mut members = MemberSet::new(hasher());
     (0..100u8).for_each(|member| assert!(members.insert(&[member])));
     let mut counts = [0u32; 100];
     (0..100_000).for_each(|dice| counts[usize::from(members.pick(dice).unwrap()[0])] += 1);
-    // A thousand each, give or take six standard deviations.
+    // Expect 1,000 picks per member, within six standard deviations.
     assert!(counts.iter().all(|count| (810..1190).contains(count)), "{counts:?}");
 }
 
-/// What was scanned is inserted elsewhere in the order of hashes.
+/// Inserts members in hash order, as copying from a scan does, and in reverse hash order.
 #[test]
-fn no_order_makes_a_block_long() {
+fn insertion_in_hash_order_keeps_blocks_compact() {
     let mut members = MemberSet::new(hasher());
     (0..20_000u32).for_each(|n| assert!(members.insert(&n.to_le_bytes())));
     let mut hashes: Vec<_> = members.iter().map(|member| (hasher().hash(member), member)).collect();
@@ -286,14 +287,14 @@ fn no_order_makes_a_block_long() {
 }
 
 #[test]
-fn the_last_moment_is_none() {
+fn maximum_expiry_is_clamped_below_never() {
     let mut fields = Fields::new(hasher());
     fields.insert(b"a", b"", Some(Millis(u64::MAX)));
-    assert_eq!(fields.soonest(), Some(Millis(u64::MAX - 1)));
+    assert_eq!(fields.earliest_expiry(), Some(Millis(u64::MAX - 1)));
     assert!(fields.get(b"a").unwrap().expires.is_some());
     fields.insert(b"a", b"", None);
-    assert_eq!(fields.soonest(), None);
-    same(&fields, &fields_of_one(b"a"));
+    assert_eq!(fields.earliest_expiry(), None);
+    assert_matches_model(&fields, &fields_of_one(b"a"));
 }
 
 fn fields_of_one(name: &[u8]) -> Model {

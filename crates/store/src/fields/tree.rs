@@ -1,42 +1,44 @@
-//! Elements by hash: regions of blocks, in the order of hashes.
+//! The top level of a large hash or set: a list of regions in hash order.
 //!
-//! A clone shares all regions. The first change of a region copies its list of blocks, and the first
-//! change of a block copies that block.
+//! A clone shares all regions. The first write to a shared region copies its list of blocks, and
+//! the first write to a shared block copies that block.
 
-use super::block::{BlockSpot, NEVER, StoredField};
-use super::region::{Region, follow, place, range_of};
+use super::block::{BlockPosition, NEVER, StoredField};
+use super::region::{Region, place, range_of, update_minimum};
 use crate::SMALL_BLOCKS;
 use crate::tables::KeyHasher;
 use quorate_base::ids::Millis;
 use std::sync::Arc;
 
-/// Blocks of a region that splits.
+/// The block count above which a region splits.
 const SPLIT_BLOCKS: usize = if SMALL_BLOCKS { 12 } else { 256 };
-/// Blocks of a region that merges with a neighbour, and of what they make at most.
+/// The block count below which a region tries to merge with a neighbour. The merged region may have
+/// at most `MERGED_BLOCKS` blocks.
 const MERGE_BLOCKS: usize = SPLIT_BLOCKS / 4;
 const MERGED_BLOCKS: usize = SPLIT_BLOCKS * 3 / 4;
-/// Allocations that are freed at a time.
+/// The approximate number of allocations released per lazy-free step.
 const SHRINK_ALLOCATIONS: usize = 256;
 
-/// What is known of a region without looking at it.
+/// A region's element count and earliest expiry, cached to avoid dereferencing the region.
 #[derive(Clone, Copy)]
 struct Summary {
     len: usize,
-    soonest: Millis,
+    earliest_expiry: Millis,
 }
 
-/// Elements with `COLUMNS` parts, one in a set and two in a hash.
+/// A collection of elements in hash order. `COLUMNS` is the number of parts per element: 1 for a
+/// set (name) and 2 for a hash (name and value).
 #[derive(Clone)]
 pub(super) struct HashTree<const COLUMNS: usize> {
     hasher: KeyHasher,
-    /// Where the elements of each region begin.
+    /// The first hash prefix covered by each region.
     starts: Vec<u32>,
     regions: Vec<Arc<Region<COLUMNS>>>,
     summaries: Vec<Summary>,
     len: usize,
-    /// What the regions hold.
-    held: usize,
-    soonest: Millis,
+    /// The memory usage of all regions in bytes.
+    heap_bytes: usize,
+    earliest_expiry: Millis,
 }
 
 impl<const COLUMNS: usize> HashTree<COLUMNS> {
@@ -47,8 +49,8 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
             regions: Vec::new(),
             summaries: Vec::new(),
             len: 0,
-            held: 0,
-            soonest: NEVER,
+            heap_bytes: 0,
+            earliest_expiry: NEVER,
         }
     }
 
@@ -57,20 +59,21 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
         self.len
     }
 
-    /// The earliest expiry.
+    /// Returns the earliest expiry time of any element.
     #[inline]
-    pub(super) fn soonest(&self) -> Option<Millis> {
-        (self.soonest != NEVER).then_some(self.soonest)
+    pub(super) fn earliest_expiry(&self) -> Option<Millis> {
+        (self.earliest_expiry != NEVER).then_some(self.earliest_expiry)
     }
 
-    /// The memory held.
+    /// Returns the memory usage in bytes.
     #[inline]
     pub(super) fn bytes(&self) -> usize {
         let a_region = size_of::<u32>() + size_of::<Arc<()>>() + size_of::<Summary>();
-        size_of::<Self>() + self.held + self.regions.capacity() * a_region
+        size_of::<Self>() + self.heap_bytes + self.regions.capacity() * a_region
     }
 
-    /// Which region has the elements of a place, and its last place.
+    /// Returns the index of the region that covers a hash prefix, and the last prefix that the
+    /// region covers.
     #[inline]
     fn region_at(&self, place: u32) -> (usize, u32) {
         let at = range_of(&self.starts, u32::MAX, place);
@@ -82,9 +85,10 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
         self.starts.get(at + 1).map_or(u32::MAX, |&next| next - 1)
     }
 
-    /// Where an element of this hash and name is, or would be: its region and block, and its spot.
+    /// Returns the indexes of the region and block that cover `hash`, and the position of the
+    /// element called `name` if it exists.
     #[inline]
-    fn find(&self, hash: u64, name: &[u8]) -> Option<(usize, usize, Option<BlockSpot>)> {
+    fn find(&self, hash: u64, name: &[u8]) -> Option<(usize, usize, Option<BlockPosition>)> {
         let (at, end) = self.region_at(place(hash));
         let region = self.regions.get(at)?;
         let block = region.block_at(end, place(hash));
@@ -97,27 +101,31 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
         spot.map(|spot| self.regions[at].blocks()[block].element(spot))
     }
 
-    /// Changes a region, and notes what that changes here.
+    /// Applies `change` to a region and updates the tree's cached totals.
     #[inline]
     fn edit<R>(
         &mut self,
         at: usize,
         change: impl FnOnce(&mut Region<COLUMNS>, &KeyHasher) -> R,
     ) -> R {
-        // A copy may hold less than what it was made of.
-        let held = self.regions[at].held();
+        // Read the size before `make_mut`, because a copy may have less capacity than the original.
+        let held = self.regions[at].heap_bytes();
         let region = Arc::make_mut(&mut self.regions[at]);
         let result = change(region, &self.hasher);
-        self.held = self.held + region.held() - held;
-        let summary = Summary { len: region.len(), soonest: region.soonest() };
+        self.heap_bytes = self.heap_bytes + region.heap_bytes() - held;
+        let summary = Summary { len: region.len(), earliest_expiry: region.earliest_expiry() };
         let before = std::mem::replace(&mut self.summaries[at], summary);
         self.len = self.len + summary.len - before.len;
-        let moments = (before.soonest, summary.soonest);
-        follow(&mut self.soonest, moments, self.summaries.iter().map(|summary| summary.soonest));
+        let moments = (before.earliest_expiry, summary.earliest_expiry);
+        update_minimum(
+            &mut self.earliest_expiry,
+            moments,
+            self.summaries.iter().map(|summary| summary.earliest_expiry),
+        );
         result
     }
 
-    /// Adds an element, or replaces the one of its name. True: it is new.
+    /// Inserts an element, replacing any with the same name. Returns whether it is new.
     pub(super) fn insert(&mut self, element: StoredField<'_>) -> bool {
         if self.regions.is_empty() {
             self.insert_region(0, 0, Region::new(0));
@@ -142,28 +150,33 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
     }
 
     fn insert_region(&mut self, at: usize, start: u32, region: Region<COLUMNS>) {
-        let summary = Summary { len: region.len(), soonest: region.soonest() };
+        let summary = Summary { len: region.len(), earliest_expiry: region.earliest_expiry() };
         self.len += summary.len;
-        self.held += region.held();
-        self.soonest = self.soonest.min(summary.soonest);
+        self.heap_bytes += region.heap_bytes();
+        self.earliest_expiry = self.earliest_expiry.min(summary.earliest_expiry);
         self.starts.insert(at, start);
         self.summaries.insert(at, summary);
         self.regions.insert(at, Arc::new(region));
     }
 
-    /// Takes a region out of the lists, whose elements are elsewhere or to be forgotten.
+    /// Removes a region from the tree and returns it. The caller must merge or discard its
+    /// elements.
     fn remove_region(&mut self, at: usize) -> Arc<Region<COLUMNS>> {
         self.starts.remove(at);
         let gone = self.summaries.remove(at);
         let region = self.regions.remove(at);
         self.len -= gone.len;
-        self.held -= region.held();
-        let moments = (gone.soonest, NEVER);
-        follow(&mut self.soonest, moments, self.summaries.iter().map(|summary| summary.soonest));
+        self.heap_bytes -= region.heap_bytes();
+        let moments = (gone.earliest_expiry, NEVER);
+        update_minimum(
+            &mut self.earliest_expiry,
+            moments,
+            self.summaries.iter().map(|summary| summary.earliest_expiry),
+        );
         region
     }
 
-    /// Removes an element. False: there was none.
+    /// Removes an element. Returns whether it was present.
     pub(super) fn remove(&mut self, name: &[u8]) -> bool {
         let Some((at, block, Some(spot))) = self.find(self.hasher.hash(name), name) else {
             return false;
@@ -178,7 +191,7 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
         true
     }
 
-    /// Makes one region of this one and a neighbour, if both are small.
+    /// Merges the region at `at` with a neighbour if the result is small enough.
     #[cold]
     fn merge(&mut self, at: usize) {
         let small = |&left: &usize| {
@@ -192,14 +205,15 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
         }
     }
 
-    /// All elements: blocks in the order of hashes, and those of a block in any.
+    /// Returns all elements. Blocks are in hash order, but the order within a block is unspecified.
     pub(super) fn iter(&self) -> impl Iterator<Item = StoredField<'_>> {
         let blocks = self.regions.iter().flat_map(|region| region.blocks());
         blocks.flat_map(|block| block.iter())
     }
 
-    /// Visits the elements from a place on, in the order of places, until `visit` has had enough;
-    /// then those of the same place too. Returns the place to go on from.
+    /// Visits elements in order of hash prefix, starting at `from`, until `visit` returns false.
+    /// The remaining elements with the same prefix are still visited. Returns the prefix to resume
+    /// from, or `None` at the end.
     pub(super) fn walk<'a>(
         &'a self,
         mut from: u32,
@@ -236,7 +250,7 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
         }
     }
 
-    /// The element before which there are `rank`, in the order of their hashes and names.
+    /// Returns the element with the given `rank` when ordered by hash and then by name.
     pub(super) fn nth(&self, mut rank: usize) -> Option<StoredField<'_>> {
         let at = skip(&mut rank, self.summaries.iter().map(|summary| summary.len))?;
         let blocks = self.regions[at].blocks();
@@ -247,36 +261,41 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
         nth.map(|at| block.nth(at))
     }
 
-    /// The elements that are expired at `now`, by blocks. Blocks without any are not looked at.
+    /// Returns the elements that have expired at `now`, grouped by block. Skips blocks that have no
+    /// expired elements.
     fn expired_by_block(
         &self,
         now: Millis,
     ) -> impl Iterator<Item = impl Iterator<Item = StoredField<'_>>> {
         let due = self.summaries.iter().zip(&self.regions);
-        due.filter(move |(summary, _)| summary.soonest <= now)
+        due.filter(move |(summary, _)| summary.earliest_expiry <= now)
             .flat_map(|(_, region)| region.blocks())
-            .filter(move |block| block.soonest() <= now)
+            .filter(move |block| block.earliest_expiry() <= now)
             .map(move |block| {
                 let is_expired = move |expires| expires <= now;
                 block.iter().filter(move |element| element.expires.is_some_and(is_expired))
             })
     }
 
-    /// A region from this one on with an element that is not expired at `now`.
-    pub(super) fn living_region(&self, from: usize, now: Millis) -> Option<usize> {
+    /// Returns the first region at or after index `from` that contains an unexpired element at
+    /// `now`.
+    pub(super) fn find_live_region(&self, from: usize, now: Millis) -> Option<usize> {
         let lives = |element: StoredField<'_>| element.expires.is_none_or(|expires| expires > now);
         (from..self.regions.len()).find(|at| {
             let mut blocks = self.regions[*at].blocks().iter();
-            blocks.any(|block| block.len() > 0 && block.soonest() > now || block.iter().any(lives))
+            blocks.any(|block| {
+                block.len() > 0 && block.earliest_expiry() > now || block.iter().any(lives)
+            })
         })
     }
 
-    /// The elements that are expired at `now`.
+    /// Returns the elements that have expired at `now`.
     pub(super) fn expired(&self, now: Millis) -> impl Iterator<Item = StoredField<'_>> {
         self.expired_by_block(now).flatten()
     }
 
-    /// The names of the first elements that are expired at `now`, in the order of hashes and names.
+    /// Returns the names of the first `most` elements that have expired at `now`, ordered by hash
+    /// and then by name.
     pub(super) fn first_expired(&self, now: Millis, most: usize) -> Vec<Vec<u8>> {
         let mut first = Vec::new();
         for expired in self.expired_by_block(now) {
@@ -293,10 +312,10 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
         first.into_iter().map(|(_, name)| name.to_vec()).collect()
     }
 
-    /// Frees some of the last elements; false once there are none.
+    /// Frees a batch of elements from the end. Returns whether any regions remain.
     pub(super) fn shrink(&mut self) -> bool {
         let Some(at) = self.regions.len().checked_sub(1) else { return false };
-        // What a clone has too goes with the clone.
+        // A shared region only needs its reference dropped. The clone frees the contents later.
         let shared = Arc::get_mut(&mut self.regions[at]).is_none();
         if shared || !self.edit(at, |region, _| region.shrink(SHRINK_ALLOCATIONS)) {
             self.remove_region(at);
@@ -304,15 +323,21 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
         !self.regions.is_empty()
     }
 
-    /// Asserts what must hold.
+    /// Asserts the tree's invariants.
     #[cfg(test)]
     pub(super) fn check(&self) {
-        let summaries = self.summaries.iter().map(|summary| (summary.len, summary.soonest));
-        assert!(summaries.eq(self.regions.iter().map(|region| (region.len(), region.soonest()))));
+        let summaries = self.summaries.iter().map(|summary| (summary.len, summary.earliest_expiry));
+        assert!(
+            summaries
+                .eq(self.regions.iter().map(|region| (region.len(), region.earliest_expiry())))
+        );
         assert_eq!(self.len, self.regions.iter().map(|region| region.len()).sum::<usize>());
-        assert_eq!(self.held, self.regions.iter().map(|region| region.held()).sum::<usize>());
-        let soonest = self.regions.iter().map(|region| region.soonest()).min();
-        assert_eq!(self.soonest, soonest.unwrap_or(NEVER));
+        assert_eq!(
+            self.heap_bytes,
+            self.regions.iter().map(|region| region.heap_bytes()).sum::<usize>()
+        );
+        let earliest_expiry = self.regions.iter().map(|region| region.earliest_expiry()).min();
+        assert_eq!(self.earliest_expiry, earliest_expiry.unwrap_or(NEVER));
         assert_eq!(self.starts.len(), self.regions.len());
         assert!(self.starts.first().is_none_or(|&start| start == 0));
         for (at, region) in self.regions.iter().enumerate() {
@@ -321,7 +346,8 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
     }
 }
 
-/// Which part has the element of a rank, which becomes its rank there.
+/// Given the lengths of consecutive parts, returns the index of the part that contains `rank`, and
+/// makes `rank` relative to that part.
 fn skip(rank: &mut usize, lens: impl Iterator<Item = usize>) -> Option<usize> {
     for (at, len) in lens.enumerate() {
         if *rank < len {

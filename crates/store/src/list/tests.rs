@@ -1,4 +1,4 @@
-//! Lists in tables, small and large, against a plain model.
+//! Tests of packed and large lists, stored in tables, against a simple model.
 
 use super::*;
 use crate::tables::{Access, KeyHasher, KeyRef, Tables};
@@ -28,9 +28,10 @@ fn element(number: u16) -> Vec<u8> {
 }
 
 proptest! {
-    /// Each change is an operation of its own; some lists grow out of their item and stay so.
+    /// Applies each change as a separate operation. Some lists convert to the large encoding and
+    /// keep it.
     #[test]
-    fn a_list_is_the_same_in_either_form(
+    fn list_matches_model_in_both_encodings(
         changes in vec((0u8..8, any::<u16>(), any::<u16>()), 0..150),
     ) {
         let mut tables = tables();
@@ -83,7 +84,7 @@ proptest! {
 }
 
 #[test]
-fn much_that_is_removed_is_freed_in_steps() {
+fn large_removed_range_is_freed_lazily() {
     let mut tables = tables();
     let key = key(&tables);
     let fill = |list: &mut ListMut<'_>| {

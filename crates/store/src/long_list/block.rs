@@ -1,14 +1,13 @@
-//! A block: some elements of a large list, one after another in an allocation that clones share.
+//! A block of a large list: consecutive elements in one copy-on-write allocation.
 //!
 //! ```text
-//! | room | entry | entry |  ..  | entry | room |
+//! | free | entry | entry |  ..  | entry | free |
 //!        start                          end
 //! ```
 //!
-//! Entries are those of [packed collections](crate::packed). There may be room on both sides
-//! of them, so that a block is written at either end without moving what it holds. An element that
-//! is taken from an end is only left behind: that changes nothing which a clone sees, so it copies
-//! nothing.
+//! Entries use the [packed encoding](crate::packed). There can be free space on both sides, so a
+//! push at either end need not move existing entries. A pop only adjusts `start` or `end`. It does
+//! not modify the shared bytes, so it never triggers a copy.
 
 use super::BLOCK_BYTES;
 use crate::item::class;
@@ -17,13 +16,13 @@ use crate::packed::{Element, EntryRun};
 use crate::shared::{OWNERS_BYTES, SharedSlice};
 use std::ops::Range;
 
-/// The least room that is made for entries.
-const ROOM_MIN: usize = 240;
-/// What a block has to spare if all its entries are moved for the sake of one: else a queue as long
-/// as a block would move them for each.
+/// The minimum capacity in bytes of a block that grows.
+const CAPACITY_MIN: usize = 240;
+/// The free space in bytes that a block must retain if a push would shift all its entries. Without
+/// this margin, a queue about one block long would shift its entries on every push.
 const SPARE: usize = BLOCK_BYTES / 8;
 
-/// Elements in one allocation. One without elements has none.
+/// A sequence of elements in one allocation. An empty block has no allocation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ListBlock {
     bytes: SharedSlice<u8>,
@@ -32,18 +31,18 @@ pub(super) struct ListBlock {
     len: u32,
 }
 
-/// The room in the smallest allocation with as much as `bytes`.
-fn room_for(bytes: usize) -> usize {
+/// Rounds `bytes` up to a capacity that exactly fills an allocator size class.
+fn capacity_for(bytes: usize) -> usize {
     class(OWNERS_BYTES + bytes) - OWNERS_BYTES
 }
 
-/// Room for so many bytes, or a little more.
+/// Allocates a zeroed buffer of at least `bytes` bytes.
 fn zeros(bytes: usize) -> SharedSlice<u8> {
-    SharedSlice::filled(room_for(bytes), 0)
+    SharedSlice::filled(capacity_for(bytes), 0)
 }
 
 impl ListBlock {
-    /// A block with these entries and next to no room.
+    /// Creates a block from a copy of `entries`, with minimal spare capacity.
     pub(super) fn of(entries: EntryRun<'_>) -> ListBlock {
         let mut block = ListBlock::default();
         if !entries.is_empty() {
@@ -53,76 +52,77 @@ impl ListBlock {
         block
     }
 
-    /// How many elements there are.
+    /// Returns the number of elements.
     #[inline]
     pub(super) fn len(&self) -> usize {
         self.len as usize
     }
 
-    /// Whether there are none.
+    /// Returns whether the block is empty.
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Bytes of the entries.
+    /// Returns the total size of the entries in bytes.
     #[inline]
     pub(super) fn used(&self) -> usize {
         (self.end - self.start) as usize
     }
 
-    /// What the allocation takes.
+    /// Returns the size of the allocation in bytes.
     #[inline]
     pub(super) fn heap(&self) -> usize {
         self.bytes.heap()
     }
 
-    /// Whether an entry of so many bytes may be put before the first.
+    /// Returns whether an entry of `bytes` bytes may be prepended.
     #[inline]
-    pub(super) fn takes_front(&self, bytes: usize) -> bool {
-        self.takes(if self.start as usize >= bytes { bytes } else { bytes + SPARE })
+    pub(super) fn fits_front(&self, bytes: usize) -> bool {
+        self.fits_bytes(if self.start as usize >= bytes { bytes } else { bytes + SPARE })
     }
 
-    /// Whether an entry of so many bytes may be put after the last.
+    /// Returns whether an entry of `bytes` bytes may be appended.
     #[inline]
-    pub(super) fn takes_back(&self, bytes: usize) -> bool {
+    pub(super) fn fits_back(&self, bytes: usize) -> bool {
         let room = self.bytes.len() - self.end as usize;
-        self.takes(if room >= bytes { bytes } else { bytes + SPARE })
+        self.fits_bytes(if room >= bytes { bytes } else { bytes + SPARE })
     }
 
-    /// Whether so many more bytes may be put here. An entry longer than a block has one of its own.
+    /// Returns whether the block may grow by `bytes` bytes. An empty block accepts any size, so an
+    /// oversized entry gets its own block.
     #[inline]
-    pub(super) fn takes(&self, bytes: usize) -> bool {
+    pub(super) fn fits_bytes(&self, bytes: usize) -> bool {
         self.is_empty() || self.used() + bytes <= BLOCK_BYTES
     }
 
-    /// The entries.
+    /// Returns the entries.
     #[inline]
     pub(super) fn entries(&self) -> EntryRun<'_> {
         EntryRun::new(&self.bytes[self.start as usize..self.end as usize], self.len())
     }
 
-    /// Adds an element before the first.
+    /// Prepends an element.
     #[inline]
     pub(super) fn push_front(&mut self, element: Element<'_>) {
-        element.write_entry(self.open(0..0, element.entry_bytes()));
+        element.write_entry(self.resize_range(0..0, element.entry_bytes()));
         self.len += 1;
     }
 
-    /// Adds an element after the last.
+    /// Appends an element.
     #[inline]
     pub(super) fn push_back(&mut self, element: Element<'_>) {
         let end = self.used();
-        element.write_entry(self.open(end..end, element.entry_bytes()));
+        element.write_entry(self.resize_range(end..end, element.entry_bytes()));
         self.len += 1;
     }
 
-    /// Takes the element at an end out, and returns what `look` makes of it.
+    /// Removes the element at the given end, and returns the result of calling `read` on it.
     #[inline]
     pub(super) fn pop<R>(
         &mut self,
         end: ListEnd,
-        look: impl FnOnce(Element<'_>) -> R,
+        read: impl FnOnce(Element<'_>) -> R,
     ) -> Option<R> {
         let mut entries = self.entries().iter();
         let element = match end {
@@ -130,7 +130,7 @@ impl ListBlock {
             ListEnd::Back => entries.next_back()?,
         };
         let bytes = element.entry_bytes() as u32;
-        let made = look(element);
+        let made = read(element);
         self.len -= 1;
         match end {
             _ if self.len == 0 => *self = ListBlock::default(),
@@ -140,25 +140,25 @@ impl ListBlock {
         Some(made)
     }
 
-    /// Adds entries after the last.
+    /// Appends `entries`.
     pub(super) fn append(&mut self, entries: EntryRun<'_>) {
         let end = self.used();
-        self.open(end..end, entries.as_bytes().len()).copy_from_slice(entries.as_bytes());
+        self.resize_range(end..end, entries.as_bytes().len()).copy_from_slice(entries.as_bytes());
         self.len += entries.len() as u32;
     }
 
-    /// Puts an element in the place of those at these indexes.
+    /// Replaces the elements at `indexes` with `element`. An empty range inserts it.
     pub(super) fn replace(&mut self, indexes: Range<usize>, element: Element<'_>) {
         let bytes = self.entries().offsets(indexes.clone());
-        element.write_entry(self.open(bytes, element.entry_bytes()));
+        element.write_entry(self.resize_range(bytes, element.entry_bytes()));
         self.len = self.len + 1 - indexes.len() as u32;
         if self.bytes.len() > BLOCK_BYTES && self.used() <= BLOCK_BYTES {
-            // It was an element longer than a block, whose room is not for others.
+            // An oversized element was replaced. Release its allocation instead of reusing it.
             *self = ListBlock::of(self.entries());
         }
     }
 
-    /// Removes the elements at these indexes.
+    /// Removes the elements at `indexes`.
     pub(super) fn remove(&mut self, indexes: Range<usize>) {
         if indexes.len() == self.len() {
             *self = ListBlock::default();
@@ -170,28 +170,28 @@ impl ListBlock {
         } else if bytes.end == self.used() {
             self.end = self.start + bytes.start as u32;
         } else {
-            self.open(bytes, 0);
+            self.resize_range(bytes, 0);
         }
         self.len -= indexes.len() as u32;
     }
 
-    /// Takes the elements from `index` on out.
+    /// Removes the elements from `index` onwards and returns them as a new block.
     pub(super) fn split_off(&mut self, index: usize) -> ListBlock {
         let rest = ListBlock::of(self.entries().split_at(index).1);
         self.remove(index..self.len());
         rest
     }
 
-    /// The same entries, without room if that was a good part of the allocation.
+    /// Returns the block, reallocated to fit if that saves more than an eighth of its capacity.
     pub(super) fn trimmed(self) -> ListBlock {
-        let spare = self.bytes.len() - room_for(self.used());
+        let spare = self.bytes.len() - capacity_for(self.used());
         if spare > self.bytes.len() / 8 { ListBlock::of(self.entries()) } else { self }
     }
 
-    /// Makes `room` bytes of those at `range`, counted from the first entry on, and returns them to
-    /// be written. What is on the shorter side of them moves.
+    /// Resizes the byte range `range`, relative to the first entry, to `room` bytes and returns it
+    /// for writing. Shifts the entries on the shorter side of the range.
     #[inline]
-    fn open(&mut self, range: Range<usize>, room: usize) -> &mut [u8] {
+    fn resize_range(&mut self, range: Range<usize>, room: usize) -> &mut [u8] {
         let (before, behind) = (range.start, self.used() - range.end);
         let used = before + room + behind;
         let front = before < behind;
@@ -216,8 +216,9 @@ impl ListBlock {
         &mut bytes[at..at + room]
     }
 
-    /// Moves all entries to one end of the allocation, so that there is room for as many bytes as
-    /// are to be used, before them or behind them. If it would be little, the allocation grows.
+    /// Moves the entries to one end of the allocation so that they can grow to `used` bytes:
+    /// towards the front if `before` is set, otherwise towards the back. Reallocates if little free
+    /// space would remain.
     #[cold]
     fn make_room(&mut self, used: usize, before: bool) {
         let (start, end) = (self.start as usize, self.end as usize);
@@ -226,7 +227,7 @@ impl ListBlock {
         if used <= room && (room >= BLOCK_BYTES || used + used / 8 <= room) {
             self.bytes.make_mut().copy_within(start..end, place(room));
         } else {
-            let mut bytes = zeros((used + used / 4).clamp(ROOM_MIN, BLOCK_BYTES).max(used));
+            let mut bytes = zeros((used + used / 4).clamp(CAPACITY_MIN, BLOCK_BYTES).max(used));
             let at = place(bytes.len());
             bytes.make_mut()[at..at + end - start].copy_from_slice(&self.bytes[start..end]);
             self.bytes = bytes;
@@ -238,7 +239,7 @@ impl ListBlock {
 
 #[cfg(test)]
 impl ListBlock {
-    /// Whether both have the same allocation.
+    /// Returns whether both blocks share one allocation.
     pub(super) fn shares(&self, other: &ListBlock) -> bool {
         self.bytes.address() == other.bytes.address()
     }

@@ -1,4 +1,4 @@
-//! Large lists against a plain model, with clones taken at every moment.
+//! Tests of large lists against a simple model, with clones taken at random points.
 
 use super::*;
 use proptest::collection::vec;
@@ -7,7 +7,8 @@ use std::collections::VecDeque;
 
 type ListModel = VecDeque<Vec<u8>>;
 
-/// An element by a number: short and long ones, integers, and some that have a block of their own.
+/// Derives an element from `number`: an integer, or a string that may be long enough to need its
+/// own block.
 fn element(number: u16) -> Vec<u8> {
     let number = usize::from(number);
     match number % 16 {
@@ -53,7 +54,7 @@ fn changes() -> impl Strategy<Value = Vec<ListChange>> {
     vec(one, 0..200)
 }
 
-/// Some indexes of a list of this length.
+/// Returns a valid range of at most `len` indexes into a list of `of` elements.
 fn indexes(at: u16, len: usize, of: usize) -> Range<usize> {
     let start = usize::from(at) % (of + 1);
     start..(start + len).min(of)
@@ -84,7 +85,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_list_is_a_list(changes in changes(), budget in 0usize..2_000) {
+    fn list_matches_model(changes in changes(), budget in 0usize..2_000) {
         let (mut list, mut model) = (LongList::new(), ListModel::new());
         let mut clones = Vec::new();
         for change in changes {
@@ -173,7 +174,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_pieces_are_refused_or_are_others(
+    fn corrupt_piece_is_rejected_or_round_trips(
         numbers in vec(any::<u16>(), 1..60),
         at in any::<u16>(),
         byte in any::<u8>(),
@@ -199,7 +200,7 @@ proptest! {
 }
 
 #[test]
-fn a_list_popped_empty_holds_nothing() {
+fn popping_all_elements_frees_all_blocks() {
     for front in [true, false] {
         let mut list = LongList::new();
         (0..1_000).for_each(|number| list.push_back(Element::from_integer(number)));
@@ -210,7 +211,7 @@ fn a_list_popped_empty_holds_nothing() {
 }
 
 #[test]
-fn a_long_element_that_was_replaced_gives_its_memory_back() {
+fn replacing_oversized_element_frees_its_memory() {
     let mut list = LongList::new();
     for _ in 0..20 {
         list.push_back(Element::new(&[b'x'; 10 * BLOCK_BYTES]));
@@ -222,7 +223,7 @@ fn a_long_element_that_was_replaced_gives_its_memory_back() {
 }
 
 #[test]
-fn clones_share_what_is_not_changed() {
+fn clones_share_unmodified_blocks() {
     let mut list = LongList::new();
     (0..10_000).for_each(|number| list.push_back(Element::from_integer(number)));
     let clone = list.clone();
@@ -247,7 +248,7 @@ impl LongList {
         })
     }
 
-    /// Asserts what must hold.
+    /// Asserts the list's invariants.
     fn check(&self) {
         for block in self.blocks() {
             assert!(block.len() == 1 || block.used() <= BLOCK_BYTES);

@@ -1,4 +1,4 @@
-//! Blocks in order, found by the index of an element: a counted tree, whose nodes clones share.
+//! A counted tree of list blocks with copy-on-write nodes, searchable by element index.
 //!
 //! ```text
 //!                  | 96,310 elements | 98,002 | 45,131 |
@@ -8,10 +8,10 @@
 //!     block   block          block
 //! ```
 //!
-//! All is made of two steps: a tree is **split** before an element, and two trees are **joined**.
-//! Both follow one edge of a tree and cost as much as it is high. Two neighbours become one where they
-//! meet and have room for each other, blocks as well as nodes; so few are small, without a
-//! rule that none may be.
+//! Structural changes are built from two primitives: **split** a tree before an element, and
+//! **join** two trees. Each follows one path through the tree, so its cost is proportional to the
+//! height. A join merges the adjacent blocks or nodes at the seam if they fit in one. This keeps
+//! underfull blocks and nodes rare without enforcing a minimum occupancy.
 
 use super::BLOCK_BYTES;
 use super::block::ListBlock;
@@ -20,28 +20,28 @@ use crate::list::ListEnd;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-/// The most children of a node.
+/// The maximum number of children per node.
 const FANOUT: usize = if SMALL_BLOCKS { 4 } else { 64 };
 
-/// A node's allocations, without its children.
+/// The allocation overhead of a node in bytes, excluding its children.
 const NODE_BYTES: usize = 48;
 
-/// One block or more.
+/// A tree of one or more blocks.
 #[derive(Clone, Debug)]
 pub(super) enum BlockTree {
     Block(ListBlock),
     Node(BlockNode),
 }
 
-/// Children, all of the same height.
+/// An inner node. All its children have the same height.
 #[derive(Clone, Debug)]
 pub(super) struct BlockNode {
     children: Arc<Vec<BlockTree>>,
-    /// The elements below it.
+    /// The number of elements in the subtree.
     len: usize,
-    /// The memory that it holds with all below it.
+    /// The heap usage of the subtree in bytes.
     heap: usize,
-    /// How many nodes there are on the way to a block, with this one.
+    /// The number of nodes on a path from this node to a block, including this node.
     height: u32,
 }
 
@@ -56,7 +56,8 @@ impl BlockNode {
         }
     }
 
-    /// The child that has the element at `index`, which is there, and the element's index in it.
+    /// Returns the index of the child that contains the element at `index`, and the element's index
+    /// within that child. `index` must be in bounds.
     #[inline]
     fn child(&self, mut index: usize) -> (usize, usize) {
         let mut child = 0;
@@ -73,12 +74,12 @@ impl BlockTree {
         BlockTree::Node(BlockNode::new(children))
     }
 
-    /// A tree of these, which have the same height; none of none.
+    /// Builds a tree from subtrees of equal height. Returns `None` if `children` is empty.
     fn of(mut children: Vec<BlockTree>) -> Option<BlockTree> {
         if children.len() > 1 { Some(BlockTree::node(children)) } else { children.pop() }
     }
 
-    /// How many elements there are.
+    /// Returns the number of elements.
     #[inline]
     pub(super) fn len(&self) -> usize {
         match self {
@@ -87,7 +88,7 @@ impl BlockTree {
         }
     }
 
-    /// The memory held, besides this value's own.
+    /// Returns the heap usage in bytes, excluding the `BlockTree` value itself.
     #[inline]
     pub(super) fn heap(&self) -> usize {
         match self {
@@ -103,7 +104,7 @@ impl BlockTree {
         }
     }
 
-    /// The children; a block is its own.
+    /// Returns the root's children, or the block itself if the tree is a single block.
     fn into_children(self) -> Vec<BlockTree> {
         match self {
             BlockTree::Block(_) => vec![self],
@@ -111,7 +112,8 @@ impl BlockTree {
         }
     }
 
-    /// The block that has the element at `index`, which is there, and the element's index in it.
+    /// Returns the block that contains the element at `index`, and the element's index within that
+    /// block. `index` must be in bounds.
     #[inline]
     pub(super) fn find(&self, mut index: usize) -> (&ListBlock, usize) {
         let mut tree = self;
@@ -127,7 +129,7 @@ impl BlockTree {
         }
     }
 
-    /// Changes the block that has the element at `index`, which is there.
+    /// Applies `change` to the block that contains the element at `index`, which must be in bounds.
     pub(super) fn edit(&mut self, index: usize, change: &mut dyn FnMut(&mut ListBlock, usize)) {
         match self {
             BlockTree::Block(block) => change(block, index),
@@ -142,7 +144,7 @@ impl BlockTree {
         }
     }
 
-    /// One tree behind another.
+    /// Concatenates two trees.
     pub(super) fn joined(first: Option<BlockTree>, second: Option<BlockTree>) -> Option<BlockTree> {
         match (first, second) {
             (Some(first), Some(second)) => Some(match first.join(second) {
@@ -153,8 +155,8 @@ impl BlockTree {
         }
     }
 
-    /// One tree behind another. The blocks where they meet become one with each other and with that
-    /// before them, if they have room.
+    /// Concatenates two trees and compacts the seam. The two blocks at the seam are merged with
+    /// each other and with the preceding block if they fit.
     pub(super) fn rejoined(
         mut before: Option<BlockTree>,
         mut behind: Option<BlockTree>,
@@ -167,7 +169,7 @@ impl BlockTree {
         BlockTree::joined(before, behind)
     }
 
-    /// One tree behind another: one of the greater height of both, or two.
+    /// Concatenates two trees into one or two trees, each as high as the taller input.
     fn join(self, other: BlockTree) -> (BlockTree, Option<BlockTree>) {
         match self.height().cmp(&other.height()) {
             Ordering::Greater => self.join_below(ListEnd::Back, other),
@@ -191,7 +193,7 @@ impl BlockTree {
         }
     }
 
-    /// Joins a lower tree to the first or the last child.
+    /// Joins the shorter tree `other` to the first or last child.
     fn join_below(self, end: ListEnd, other: BlockTree) -> (BlockTree, Option<BlockTree>) {
         let mut children = self.into_children();
         let (at, (first, second)) = match end {
@@ -207,7 +209,8 @@ impl BlockTree {
             children.insert(at + 1, second);
             return (BlockTree::node(children), None);
         }
-        // The child at the end has a node of its own, so that one which grows at an end stays full.
+        // Give the outermost child its own node, so that a tree that grows at one end keeps its
+        // nodes full.
         match end {
             ListEnd::Front => {
                 let first = std::mem::replace(&mut children[0], second);
@@ -217,7 +220,7 @@ impl BlockTree {
         }
     }
 
-    /// The elements before `index`, and the others.
+    /// Splits the tree before the element at `index`.
     pub(super) fn split(self, index: usize) -> (Option<BlockTree>, Option<BlockTree>) {
         if index == 0 {
             return (None, Some(self));
@@ -244,7 +247,7 @@ impl BlockTree {
         }
     }
 
-    /// Takes the first or the last block out of a tree that is there.
+    /// Removes and returns the block at the given end, or `None` if there is no tree.
     pub(super) fn pop(tree: &mut Option<BlockTree>, end: ListEnd) -> Option<ListBlock> {
         let root = tree.as_mut()?;
         let block = root.pop_below(end);
@@ -258,7 +261,8 @@ impl BlockTree {
         Some(block)
     }
 
-    /// Takes the first or the last block out. If it was the only one, no elements are left.
+    /// Removes and returns the block at the given end. Removing the only block leaves a subtree
+    /// with no elements.
     fn pop_below(&mut self, end: ListEnd) -> ListBlock {
         match self {
             BlockTree::Block(block) => std::mem::take(block),
@@ -281,7 +285,7 @@ impl BlockTree {
 
 #[cfg(test)]
 impl BlockTree {
-    /// Asserts what must hold.
+    /// Asserts the tree's invariants.
     pub(super) fn check(&self) {
         match self {
             BlockTree::Block(block) => assert_eq!(block.entries().iter().count(), block.len()),

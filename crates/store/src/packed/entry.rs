@@ -1,59 +1,60 @@
-//! An element of a packed collection, and the entry that holds it.
+//! The encoding of a single element of a packed collection.
 //!
-//! What an entry looks like is told where the collection is ([`super`]); this is all there is to
-//! it: marks, widths, and how an entry is measured from either end.
+//! The [parent module](super) describes the format. This module implements the markers, the field
+//! widths, and the measuring of an entry from either end.
 
 use crate::number::parse_int;
 use std::cmp::Ordering;
 use std::ops::Deref;
 
-/// The longest element: Redis's limit for a string.
+/// The maximum element size in bytes, equal to the Redis limit for strings.
 pub(crate) const ELEMENT_BYTES_MAX: usize = 512 << 20;
-/// The most bytes of an integer as text.
+/// The maximum length of an `i64` in decimal, including the sign.
 pub const DIGITS_MAX: usize = 20;
 
-/// The longest element whose mark is its length.
+/// The maximum length of a string whose marker is its length.
 const SHORT_MAX: usize = 0x7f;
-/// The mark of the integer 0.
+/// The marker for the integer 0.
 const SMALL: u8 = 0x80;
-/// The greatest integer that a mark holds.
+/// The largest integer that is encoded in the marker itself.
 const SMALL_MAX: i64 = 99;
-/// The mark of that integer.
+/// The marker for `SMALL_MAX`.
 const SMALL_LAST: u8 = SMALL + SMALL_MAX as u8;
-/// The mark of an element whose length takes one byte.
+/// The marker for a string with a one-byte length field.
 const LONG: u8 = 0xf0;
-/// The mark of an element whose length takes four bytes.
+/// The marker for a string with a four-byte length field.
 const LONG_LAST: u8 = 0xf3;
-/// The mark of an integer that takes one byte.
+/// The marker for a one-byte integer.
 const INTEGER: u8 = 0xf4;
-/// The mark of an integer that takes eight bytes.
+/// The marker for an eight-byte integer.
 const INTEGER_LAST: u8 = 0xfb;
-/// The mark of a score that is no integer.
+/// The marker for a non-integer score.
 const FLOAT: u8 = 0xfc;
 
-/// The greatest magnitude of a score that is stored as an integer: up to there an `f64` holds
-/// every integer, so there is one way to write each.
+/// The largest magnitude of a score that is stored as an integer. An `f64` represents every integer
+/// up to this limit exactly, so each score has a single encoding.
 const INTEGER_SCORE_MAX: u64 = 1 << f64::MANTISSA_DIGITS;
 
-/// An element of a packed collection, in the form in which it is stored.
+/// An element of a packed collection, in its stored representation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Element<'a>(pub(super) EntryForm<'a>);
 
-/// Room for an integer as text: what [`Element::bytes`] writes to.
+/// A buffer into which [`Element::bytes`] formats an integer.
 pub type Digits = [u8; DIGITS_MAX];
 
-/// What an element is stored as. The order is only good for sorting.
+/// The stored representation of an element. The derived order is arbitrary and is only meant for
+/// sorting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum EntryForm<'a> {
-    /// Bytes that do not read as an integer.
+    /// A string that does not parse as an integer.
     Bytes(&'a [u8]),
     Integer(i64),
-    /// The bits of an `f64` that is no integer.
+    /// The bits of an `f64` score that cannot be stored as an integer.
     Float(u64),
 }
 
 impl<'a> Element<'a> {
-    /// The element with these bytes.
+    /// Creates an element from a string, representing it as an integer if possible.
     #[inline]
     pub fn new(bytes: &'a [u8]) -> Element<'a> {
         match parse_int(bytes) {
@@ -62,16 +63,16 @@ impl<'a> Element<'a> {
         }
     }
 
-    /// The element whose bytes are this integer as text.
+    /// Creates the element that equals the decimal string of `integer`.
     #[inline]
     pub(crate) fn from_integer(integer: i64) -> Element<'static> {
         Element(EntryForm::Integer(integer))
     }
 
-    /// The element that stands for a score, the second of a pair.
+    /// Creates the score element of a sorted set pair.
     ///
     /// # Panics
-    /// When the score is not a number.
+    /// If `score` is NaN.
     pub(crate) fn from_score(score: f64) -> Element<'static> {
         assert!(!score.is_nan(), "a score is a number");
         let integer = score as i64;
@@ -80,7 +81,7 @@ impl<'a> Element<'a> {
         Element(if whole { EntryForm::Integer(integer) } else { EntryForm::Float(score.to_bits()) })
     }
 
-    /// The integer as which the element's bytes read, if they do.
+    /// Returns the element's value if it is an integer.
     #[inline]
     pub fn integer(self) -> Option<i64> {
         match self.0 {
@@ -89,7 +90,7 @@ impl<'a> Element<'a> {
         }
     }
 
-    /// The score that the element stands for. Bytes stand for none.
+    /// Returns the element as a score, or `None` if it is a string.
     #[inline]
     pub fn score(self) -> Option<f64> {
         match self.0 {
@@ -99,8 +100,8 @@ impl<'a> Element<'a> {
         }
     }
 
-    /// The element's bytes. Those of an integer are written to `digits`; a score that is no integer
-    /// has none.
+    /// Returns the element as a string. An integer is formatted into `digits`. A non-integer score
+    /// yields an empty string.
     #[inline]
     pub fn bytes<'b>(self, digits: &'b mut Digits) -> &'b [u8]
     where
@@ -113,7 +114,7 @@ impl<'a> Element<'a> {
         }
     }
 
-    /// The element's bytes, wherever they are.
+    /// Returns the element as a string, without needing a buffer from the caller.
     #[inline]
     pub fn text(self) -> Text<'a> {
         match self.0 {
@@ -127,36 +128,36 @@ impl<'a> Element<'a> {
         }
     }
 
-    /// How many bytes the element has.
+    /// Returns the length in bytes of the element as a string.
     #[inline]
     pub fn byte_len(self) -> usize {
         self.bytes(&mut [0; DIGITS_MAX]).len()
     }
 
-    /// Appends the element's bytes.
+    /// Appends the element to `out` as a string.
     pub fn append_to(self, out: &mut Vec<u8>) {
         out.extend_from_slice(self.bytes(&mut [0; DIGITS_MAX]));
     }
 
-    /// The element's bytes, copied.
+    /// Returns the element as an owned string.
     pub fn to_vec(self) -> Vec<u8> {
         self.bytes(&mut [0; DIGITS_MAX]).to_vec()
     }
 
-    /// The order of the elements' bytes. It is that of texts, so integers are formatted for it:
-    /// 10 is before 9.
+    /// Compares two elements bytewise as strings. Integers are formatted first, so 10 sorts before
+    /// 9.
     pub(crate) fn cmp_bytes(self, other: Element<'_>) -> Ordering {
         let (mut ours, mut theirs) = ([0; DIGITS_MAX], [0; DIGITS_MAX]);
         self.bytes(&mut ours).cmp(other.bytes(&mut theirs))
     }
 }
 
-/// The bytes of an element: borrowed, or the digits of an integer that is stored as one.
+/// An element as a string: either borrowed bytes or the formatted digits of an integer.
 #[derive(Clone, Copy, Debug)]
 pub enum Text<'a> {
-    /// Stored as they are.
+    /// Bytes borrowed from the collection.
     Bytes(&'a [u8]),
-    /// The digits are at the end, from this place on.
+    /// A buffer with the digits right-aligned, and the offset at which they start.
     Digits(Digits, u8),
 }
 
@@ -179,9 +180,9 @@ impl<'a> From<&'a [u8]> for Element<'a> {
 }
 
 impl EntryForm<'_> {
-    /// The mark at both ends of the entry.
+    /// Returns the marker byte that is written at both ends of the entry.
     #[inline]
-    pub(super) fn mark(self) -> u8 {
+    pub(super) fn marker(self) -> u8 {
         match self {
             EntryForm::Bytes(bytes) => match length_width(bytes.len()) {
                 0 => bytes.len() as u8,
@@ -195,7 +196,7 @@ impl EntryForm<'_> {
         }
     }
 
-    /// Bytes of the entry.
+    /// Returns the encoded size of the entry in bytes.
     #[inline]
     pub(super) fn size(self) -> usize {
         match self {
@@ -209,10 +210,10 @@ impl EntryForm<'_> {
         }
     }
 
-    /// Writes the entry, which takes all of `out`.
+    /// Encodes the entry into `out`, which must be exactly the entry's size.
     pub(super) fn write(self, out: &mut [u8]) {
         assert!(out.len() == self.size(), "an entry is given the room it takes");
-        let (mark, last) = (self.mark(), out.len() - 1);
+        let (mark, last) = (self.marker(), out.len() - 1);
         out[0] = mark;
         out[last] = mark;
         match self {
@@ -234,37 +235,37 @@ impl EntryForm<'_> {
     }
 }
 
-/// Bytes of a length: none where it is the mark.
+/// Returns the size in bytes of the length field, or 0 if the length fits in the marker.
 #[inline]
 fn length_width(len: usize) -> usize {
     if len <= SHORT_MAX { 0 } else { (usize::BITS - len.leading_zeros()).div_ceil(8) as usize }
 }
 
-/// Bytes of an integer: none where it is in the mark.
+/// Returns the size in bytes of the integer field, or 0 if the integer fits in the marker.
 #[inline]
 fn integer_width(integer: i64) -> usize {
     if (0..=SMALL_MAX).contains(&integer) {
         return 0;
     }
-    // One bit more than those of the magnitude, for the sign.
+    // The sign needs one bit in addition to the magnitude.
     let magnitude = integer ^ (integer >> 63);
     (i64::BITS + 1 - magnitude.leading_zeros()).div_ceil(8) as usize
 }
 
-/// The length that these bytes hold, at most eight.
+/// Decodes a little-endian length of at most eight bytes.
 #[inline]
 fn read_length(field: &[u8]) -> usize {
     field.iter().rev().fold(0, |length, &byte| length << 8 | usize::from(byte))
 }
 
-/// The integer that these bytes hold, at most eight; the last has its sign.
+/// Decodes and sign-extends a little-endian integer of at most eight bytes.
 #[inline]
 pub(super) fn read_integer(field: &[u8]) -> i64 {
     let sign = field.last().map_or(0, |&last| i64::from(last as i8 >> 7));
     field.iter().rev().fold(sign, |integer, &byte| integer << 8 | i64::from(byte))
 }
 
-/// The integer as text.
+/// Formats `integer` in decimal at the end of `digits` and returns the used part.
 fn format_int(integer: i64, digits: &mut Digits) -> &[u8] {
     let mut magnitude = integer.unsigned_abs();
     let mut at = DIGITS_MAX;
@@ -283,9 +284,10 @@ fn format_int(integer: i64, digits: &mut Digits) -> &[u8] {
     &digits[at..]
 }
 
-const CUT: &str = "an entry goes on beyond the end";
+const TRUNCATED: &str = "an entry goes on beyond the end";
 
-/// How far the last byte of an entry is from its first. `length` reads a length of so many bytes.
+/// Returns the distance from an entry's first byte to its last. `length` reads the length field,
+/// given its width in bytes.
 #[inline(always)]
 fn span(mark: u8, length: impl FnOnce(usize) -> Option<usize>) -> Result<usize, &'static str> {
     Ok(match mark {
@@ -293,7 +295,7 @@ fn span(mark: u8, length: impl FnOnce(usize) -> Option<usize>) -> Result<usize, 
         1..SMALL => 1 + usize::from(mark),
         LONG..=LONG_LAST => {
             let width = usize::from(mark - LONG) + 1;
-            length(width).and_then(|len| len.checked_add(1 + 2 * width)).ok_or(CUT)?
+            length(width).and_then(|len| len.checked_add(1 + 2 * width)).ok_or(TRUNCATED)?
         }
         INTEGER..=INTEGER_LAST => 1 + usize::from(mark - INTEGER) + 1,
         FLOAT => 1 + size_of::<u64>(),
@@ -301,15 +303,17 @@ fn span(mark: u8, length: impl FnOnce(usize) -> Option<usize>) -> Result<usize, 
     })
 }
 
-/// Where the entry that begins at `at` ends. Its second mark and length are not looked at.
+/// Returns the end offset of the entry that starts at `at`. Does not check the trailing marker or
+/// length.
 #[inline]
 pub(super) fn entry_end(bytes: &[u8], at: usize) -> Result<usize, &'static str> {
     let &mark = bytes.get(at).ok_or("fewer entries than their number says")?;
     let span = span(mark, |width| bytes.get(at + 1..at + 1 + width).map(read_length))?;
-    if span < bytes.len() - at { Ok(at + span + 1) } else { Err(CUT) }
+    if span < bytes.len() - at { Ok(at + span + 1) } else { Err(TRUNCATED) }
 }
 
-/// Where the entry begins that ends at `end`. One whose ends differ is not found.
+/// Returns the start offset of the entry that ends at `end`, or `None` if its leading and trailing
+/// markers or lengths differ.
 #[inline]
 pub(super) fn entry_start(bytes: &[u8], end: usize) -> Option<usize> {
     let last = end.checked_sub(1)?;
@@ -319,22 +323,23 @@ pub(super) fn entry_start(bytes: &[u8], end: usize) -> Option<usize> {
     (bytes[at] == mark && entry_end(bytes, at) == Ok(end)).then_some(at)
 }
 
-/// Whether the entry that begins at `at` and ends at `end` holds this, which has the mark that it has.
+/// Returns whether the entry at `at..end` equals `form`. The caller must have checked that their
+/// markers match.
 ///
-/// Names of fields often differ in their last byte alone, if they are equally long: one look at it spares
-/// most comparisons.
+/// Field names of equal length often differ only in the last byte, so checking that byte first
+/// avoids most full comparisons.
 #[inline]
-pub(super) fn holds(bytes: &[u8], at: usize, end: usize, form: EntryForm<'_>) -> bool {
+pub(super) fn entry_equals(bytes: &[u8], at: usize, end: usize, form: EntryForm<'_>) -> bool {
     match form {
         EntryForm::Bytes([.., last]) if bytes[at] < SMALL && bytes[end - 2] != *last => false,
         _ => entry(bytes, at, end) == form,
     }
 }
 
-/// What the entry holds that begins at `at` and ends at `end`, as [`entry_end`] says.
+/// Decodes the entry at `at..end`, where `end` is the result of [`entry_end`].
 #[inline]
 pub(super) fn entry(bytes: &[u8], at: usize, end: usize) -> EntryForm<'_> {
-    // An entry of one byte has nothing between its marks.
+    // A one-byte entry has no payload.
     let inner = bytes.get(at + 1..end - 1).unwrap_or_default();
     match bytes[at] {
         0..SMALL => EntryForm::Bytes(inner),

@@ -1,29 +1,29 @@
-//! A set of integers: in order, all in the same number of bytes.
+//! A set of integers, stored as a sorted array of fixed-width values.
 //!
 //! ```text
 //! 0       1
 //! | width | integer | integer |  ..  | integer |
 //! ```
 //!
-//! The width is 2, 4 or 8: bytes of each integer, which is little-endian. How many there are follows
-//! from the length of the whole.
+//! The width is 2, 4 or 8 bytes, and the integers are little-endian. The count is derived from the
+//! total length.
 //!
-//! Integers are found by binary search. The set begins with the least width; an integer that does
-//! not fit widens all. They never narrow again: else a set could be rewritten back and forth by one
-//! client that adds and removes an integer. This is Redis's intset, with one byte in place of its
-//! header of eight.
+//! Lookups use binary search. A set starts at the smallest width, and inserting an integer that
+//! does not fit widens the whole array. The array never narrows again, because a client that
+//! repeatedly adds and removes one large integer would force a rewrite each time. This is the Redis
+//! intset with a one-byte header instead of an eight-byte one.
 
 use super::entry::read_integer;
-use super::open;
+use super::resize_range;
 use std::cmp::Ordering;
 use std::ops::Range;
 
-/// Where the integers begin.
+/// The size of the header in bytes.
 const HEADER: usize = 1;
 /// The width of an empty set.
 const WIDTH_MIN: usize = size_of::<i16>();
 
-/// Bytes of each integer of a set that has this one.
+/// Returns the smallest width in bytes that can store `integer`.
 fn width_of(integer: i64) -> usize {
     if i16::try_from(integer).is_ok() {
         size_of::<i16>()
@@ -37,15 +37,14 @@ fn width_of(integer: i64) -> usize {
 /// A borrowed set of integers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IntSet<'a> {
-    /// 2, 4 or 8.
+    /// The size of each integer in bytes: 2, 4 or 8.
     width: usize,
-    /// A multiple of the width.
+    /// The encoded integers. The length is a multiple of `width`.
     integers: &'a [u8],
 }
 
 impl<'a> IntSet<'a> {
-    /// The set that these bytes hold. No bytes at all are an empty one, and so are bytes that begin
-    /// with no width.
+    /// Wraps encoded bytes. An empty slice, or one with an invalid width, is read as an empty set.
     pub fn new(bytes: &'a [u8]) -> IntSet<'a> {
         match bytes {
             [width @ (2 | 4 | 8), integers @ ..] => {
@@ -57,37 +56,37 @@ impl<'a> IntSet<'a> {
         }
     }
 
-    /// How many integers there are.
+    /// Returns the number of integers.
     #[inline]
     pub fn len(self) -> usize {
         self.integers.len() / self.width
     }
 
-    /// Whether there are none.
+    /// Returns whether the set is empty.
     #[inline]
     pub fn is_empty(self) -> bool {
         self.integers.is_empty()
     }
 
-    /// Bytes of each integer.
+    /// Returns the size of each integer in bytes.
     #[inline]
     pub fn width(self) -> usize {
         self.width
     }
 
-    /// The integer at `index` in their order.
+    /// Returns the integer at `index` in ascending order.
     #[inline]
     pub fn get(self, index: usize) -> Option<i64> {
         (index < self.len())
             .then(|| read_integer(&self.integers[index * self.width..][..self.width]))
     }
 
-    /// The integers in their order.
+    /// Returns the integers in ascending order.
     pub fn iter(self) -> impl DoubleEndedIterator<Item = i64> + ExactSizeIterator + 'a {
         self.integers.chunks_exact(self.width).map(read_integer)
     }
 
-    /// The index of an integer, or that at which it would stand.
+    /// Returns `Ok` with the index of `integer`, or `Err` with its insertion point.
     pub fn find(self, integer: i64) -> Result<usize, usize> {
         let Range { mut start, mut end } = 0..self.len();
         while start < end {
@@ -102,22 +101,22 @@ impl<'a> IntSet<'a> {
         Err(start)
     }
 
-    /// Whether the set has an integer.
+    /// Returns whether the set contains `integer`.
     #[inline]
     pub fn contains(self, integer: i64) -> bool {
         self.find(integer).is_ok()
     }
 }
 
-/// A set of integers that is edited in place, one move of the bytes behind the place an edit.
+/// A set of integers that is edited in place. Each edit shifts the following bytes once.
 #[derive(Debug)]
 pub struct IntSetMut<'a> {
     bytes: &'a mut Vec<u8>,
 }
 
 impl<'a> IntSetMut<'a> {
-    /// The set that these bytes hold. No bytes at all become an empty one, and so do bytes that
-    /// begin with no width.
+    /// Wraps encoded bytes for editing. An empty vector, or one with an invalid width, is reset to
+    /// an empty set.
     pub fn new(bytes: &'a mut Vec<u8>) -> IntSetMut<'a> {
         let set = IntSet::new(bytes);
         let (width, len) = (set.width, HEADER + set.integers.len());
@@ -126,7 +125,7 @@ impl<'a> IntSetMut<'a> {
         IntSetMut { bytes }
     }
 
-    /// The set, to be read.
+    /// Returns a read-only view of the set.
     #[inline]
     pub fn as_ref(&self) -> IntSet<'_> {
         IntSet::new(self.bytes)
@@ -142,22 +141,22 @@ impl<'a> IntSetMut<'a> {
         }
         let Err(index) = set.find(integer) else { return false };
         let at = HEADER + index * width;
-        let room = open(self.bytes, at..at, width);
+        let room = resize_range(self.bytes, at..at, width);
         room.copy_from_slice(&integer.to_le_bytes()[..width]);
         true
     }
 
-    /// Removes an integer. Returns whether it was there.
+    /// Removes an integer. Returns whether it was present.
     pub fn remove(&mut self, integer: i64) -> bool {
         let Ok(index) = self.as_ref().find(integer) else { return false };
         self.remove_range(index..index + 1);
         true
     }
 
-    /// Removes the integers at these indexes.
+    /// Removes the integers at `indexes`.
     ///
     /// # Panics
-    /// When the range ends after the last integer or before it begins.
+    /// If the range is out of bounds or its start is greater than its end.
     pub fn remove_range(&mut self, indexes: Range<usize>) {
         let set = self.as_ref();
         let (width, len) = (set.width, set.len());
@@ -165,11 +164,11 @@ impl<'a> IntSetMut<'a> {
             indexes.start <= indexes.end && indexes.end <= len,
             "integers {indexes:?} of {len}"
         );
-        open(self.bytes, HEADER + indexes.start * width..HEADER + indexes.end * width, 0);
+        resize_range(self.bytes, HEADER + indexes.start * width..HEADER + indexes.end * width, 0);
     }
 
-    /// Gives all integers more bytes, and adds one that needs them: it is the least of all, or the
-    /// greatest.
+    /// Re-encodes the set at `width` and inserts `integer`. Because `integer` did not fit the old
+    /// width, it is the new minimum or maximum.
     fn widen(&mut self, width: usize, integer: i64) {
         let (old, len) = (self.as_ref().width, self.as_ref().len());
         let first = usize::from(integer < 0);
@@ -178,7 +177,7 @@ impl<'a> IntSetMut<'a> {
             bytes[HEADER + index * width..][..width]
                 .copy_from_slice(&integer.to_le_bytes()[..width]);
         };
-        // From the last on, so that each is read before its bytes are another's.
+        // Go backwards so that each integer is read before it is overwritten.
         for index in (0..len).rev() {
             let moved = read_integer(&self.bytes[HEADER + index * old..][..old]);
             write(index + first, moved, self.bytes);
@@ -188,7 +187,7 @@ impl<'a> IntSetMut<'a> {
     }
 }
 
-/// Says whether these bytes are a set of integers. They may be wider than needed.
+/// Validates that `bytes` is an encoded integer set. The width may be larger than necessary.
 pub fn check(bytes: &[u8]) -> Result<(), &'static str> {
     let [width, integers @ ..] = bytes else { return Err("no width") };
     if !matches!(width, 2 | 4 | 8) {

@@ -1,13 +1,14 @@
-//! Entries one after another, without their number: what a block of a large list holds, and what
-//! pieces of one are.
+//! A sequence of packed entries without a count header. Large lists use this format for their
+//! blocks and for their serialised pieces.
 
 use super::entry::{entry_end, entry_start};
 use super::{Element, Iter, check_element, check_entry};
 use std::ops::Range;
 
-/// A borrowed run of entries, whose number its owner knows.
+/// A borrowed sequence of entries whose count is stored by the owner of the bytes.
 ///
-/// It is for bytes that [`EntryRun::checked`] accepts. Others read as nonsense, without a panic.
+/// The bytes should pass [`EntryRun::checked`]. Reading invalid bytes returns garbage but does not
+/// panic.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct EntryRun<'a> {
     bytes: &'a [u8],
@@ -15,14 +16,13 @@ pub(crate) struct EntryRun<'a> {
 }
 
 impl<'a> EntryRun<'a> {
-    /// The run of so many entries that these bytes hold.
+    /// Wraps `bytes`, which contains `len` entries.
     #[inline]
     pub(crate) fn new(bytes: &'a [u8], len: usize) -> EntryRun<'a> {
         EntryRun { bytes, len }
     }
 
-    /// The run that these bytes hold, which come from elsewhere: refused unless edits would have
-    /// made them.
+    /// Validates and wraps untrusted bytes. Fails unless every entry is canonically encoded.
     pub(crate) fn checked(bytes: &'a [u8]) -> Result<EntryRun<'a>, &'static str> {
         let (mut at, mut len) = (0, 0);
         while at < bytes.len() {
@@ -33,31 +33,32 @@ impl<'a> EntryRun<'a> {
         Ok(EntryRun { bytes, len })
     }
 
-    /// The bytes.
+    /// Returns the encoded bytes.
     #[inline]
     pub(crate) fn as_bytes(self) -> &'a [u8] {
         self.bytes
     }
 
-    /// How many entries there are.
+    /// Returns the number of entries.
     #[inline]
     pub(crate) fn len(self) -> usize {
         self.len
     }
 
-    /// Whether there are none.
+    /// Returns whether the run is empty.
     #[inline]
     pub(crate) fn is_empty(self) -> bool {
         self.len == 0
     }
 
-    /// The elements.
+    /// Returns an iterator over the elements.
     #[inline]
     pub(crate) fn iter(self) -> Iter<'a> {
         Iter { bytes: self.bytes, front: 0, back: self.bytes.len(), left: self.len }
     }
 
-    /// Where the entry at `index` begins, or where the last one ends: found from the nearer end.
+    /// Returns the offset of the entry at `index`, or the end offset if `index` equals the length.
+    /// Scans from the nearer end.
     pub(crate) fn offset(self, index: usize) -> usize {
         let end = self.bytes.len();
         let behind = self.len.saturating_sub(index);
@@ -69,7 +70,7 @@ impl<'a> EntryRun<'a> {
         offset.unwrap_or(end)
     }
 
-    /// Where the entries at these indexes lie, which are there.
+    /// Returns the byte range of the entries at `indexes`, which must be in bounds.
     pub(crate) fn offsets(self, indexes: Range<usize>) -> Range<usize> {
         let start = self.offset(indexes.start);
         let end = match indexes.len() {
@@ -80,20 +81,20 @@ impl<'a> EntryRun<'a> {
         start..end.max(start)
     }
 
-    /// The elements at these indexes, which are there.
+    /// Returns the elements at `indexes`, which must be in bounds.
     #[inline]
     pub(crate) fn range(self, indexes: Range<usize>) -> Iter<'a> {
         let Range { start, end } = self.offsets(indexes.clone());
         Iter { bytes: self.bytes, front: start, back: end, left: indexes.len() }
     }
 
-    /// The entries before `index`, and the others.
+    /// Splits the run before the entry at `index`.
     pub(crate) fn split_at(self, index: usize) -> (EntryRun<'a>, EntryRun<'a>) {
         self.split(self.offset(index), index)
     }
 
-    /// As many of the first entries as take no more than `most` bytes, but at least one, and the
-    /// others.
+    /// Splits the run after the longest prefix that fits in `most` bytes. The prefix always
+    /// includes the first entry.
     pub(crate) fn split_bytes(self, most: usize) -> (EntryRun<'a>, EntryRun<'a>) {
         let (mut at, mut len) = (0, 0);
         while len < self.len
@@ -105,7 +106,7 @@ impl<'a> EntryRun<'a> {
         self.split(at, len)
     }
 
-    /// The first entries, of which there are `len` that end at `at`, and the others.
+    /// Splits the run at byte offset `at`, which is the end of the first `len` entries.
     fn split(self, at: usize, len: usize) -> (EntryRun<'a>, EntryRun<'a>) {
         let (first, rest) = self.bytes.split_at(at);
         (EntryRun::new(first, len), EntryRun::new(rest, self.len.saturating_sub(len)))
@@ -113,13 +114,13 @@ impl<'a> EntryRun<'a> {
 }
 
 impl Element<'_> {
-    /// Bytes of the entry that holds the element.
+    /// Returns the encoded size of the element's entry in bytes.
     #[inline]
     pub(crate) fn entry_bytes(self) -> usize {
         self.0.size()
     }
 
-    /// Writes the entry that holds the element, which takes all of `out`.
+    /// Encodes the element's entry into `out`, which must be exactly the entry's size.
     #[inline]
     pub(crate) fn write_entry(self, out: &mut [u8]) {
         self.0.write(out);

@@ -1,4 +1,4 @@
-//! The packed form against plain models, and against bytes that are none.
+//! Tests of the packed encoding against simple models and with invalid input.
 
 use super::intset::{IntSet, IntSetMut};
 use super::*;
@@ -39,12 +39,12 @@ fn int_set(integers: &[i64]) -> Vec<u8> {
     bytes
 }
 
-/// The entries as bytes, read forwards.
+/// Returns the elements as strings, in forward order.
 fn contents(bytes: &[u8]) -> Vec<Vec<u8>> {
     Packed::new(bytes).iter().map(Element::to_vec).collect()
 }
 
-/// What an entry takes, worked out from the description of the form and not by its code.
+/// Computes the size of an entry from the format description, independently of the implementation.
 fn entry_bytes(element: &[u8]) -> usize {
     let text = std::str::from_utf8(element).unwrap_or("");
     let integer = text.parse::<i64>().ok().filter(|integer| integer.to_string() == text);
@@ -65,7 +65,7 @@ fn entry_bytes(element: &[u8]) -> usize {
     }
 }
 
-/// Bytes that hold these elements and are read alike by every reader.
+/// Asserts that `bytes` is valid and that every read method returns the elements of `model`.
 fn assert_holds(bytes: &[u8], model: &[Vec<u8>]) {
     assert_eq!(check(bytes), Ok(()));
     let packed = Packed::new(bytes);
@@ -87,8 +87,8 @@ fn assert_holds(bytes: &[u8], model: &[Vec<u8>]) {
     assert_eq!(bytes.len(), expected, "{model:?}");
 }
 
-/// Elements of every kind, the limits of kinds among them. Few enough of the short ones that two
-/// are often equal.
+/// Generates elements of every type, including boundary values. Short strings come from a small
+/// alphabet so that duplicates are common.
 fn element() -> BoxedStrategy<Vec<u8>> {
     let limits = (0u32..64, -2i64..3)
         .prop_map(|(bit, more)| (1i64 << bit).wrapping_add(more).to_string().into_bytes());
@@ -122,7 +122,7 @@ enum Edit {
 }
 
 fn edit() -> impl Strategy<Value = Edit> {
-    // A place among however many elements there are, by remainder.
+    // An index, which is later reduced modulo the current length.
     let place = || 0usize..1000;
     prop_oneof![
         3 => element().prop_map(Edit::PushBack),
@@ -161,7 +161,7 @@ fn integer() -> BoxedStrategy<i64> {
     .boxed()
 }
 
-/// Entries, and what is nearly one.
+/// Valid and almost valid entries.
 const NEAR_ENTRIES: &[&[u8]] = &[
     &[0],
     &[1, b'a', 1],
@@ -181,7 +181,7 @@ const NEAR_ENTRIES: &[&[u8]] = &[
 
 proptest! {
     #[test]
-    fn edits_do_to_a_list_what_they_do_to_a_vector(edits in vec(edit(), 0..60)) {
+    fn list_edits_match_vec_model(edits in vec(edit(), 0..60)) {
         let (mut bytes, mut model) = (Vec::new(), Vec::<Vec<u8>>::new());
         PackedMut::new(&mut bytes);
         for edit in edits {
@@ -226,7 +226,7 @@ proptest! {
     }
 
     #[test]
-    fn a_range_is_that_of_a_vector(
+    fn range_matches_vec_model(
         model in vec(element(), 0..20),
         (start, end) in (0usize..25, 0usize..25),
         turns in vec(any::<bool>(), 25),
@@ -238,7 +238,7 @@ proptest! {
         if start > end {
             expected = [].iter();
         }
-        // From both ends, in turns as they come, until they meet and once more.
+        // Alternate randomly between the two ends, and continue after they meet.
         for forwards in turns {
             let (one, other) = match forwards {
                 true => (found.next(), expected.next()),
@@ -250,7 +250,7 @@ proptest! {
     }
 
     #[test]
-    fn edits_do_to_a_hash_what_they_do_to_a_map(
+    fn hash_edits_match_map_model(
         edits in vec((element(), proptest::option::weighted(0.7, element())), 0..80)
     ) {
         let (mut bytes, mut model) = (Vec::new(), BTreeMap::new());
@@ -283,7 +283,7 @@ proptest! {
     }
 
     #[test]
-    fn edits_do_to_a_sorted_set_what_they_do_to_a_map(
+    fn sorted_set_edits_match_map_model(
         edits in vec((element(), proptest::option::weighted(0.8, score())), 0..80)
     ) {
         let (mut bytes, mut model) = (Vec::new(), BTreeMap::<Vec<u8>, f64>::new());
@@ -303,7 +303,7 @@ proptest! {
             }
             assert_eq!(check_scores(&bytes), Ok(()));
             let mut sorted: Vec<_> = model.iter().map(|(member, score)| (member, *score)).collect();
-            // The map has the members in order, and the sort is stable.
+            // The map is ordered by member and the sort is stable, so ties stay in member order.
             sorted.sort_by(|(_, one), (_, other)| one.partial_cmp(other).unwrap());
             let sorted: Vec<_> =
                 sorted.iter().map(|(member, score)| (member.to_vec(), score.to_bits())).collect();
@@ -325,7 +325,7 @@ proptest! {
     }
 
     #[test]
-    fn edits_do_to_an_intset_what_they_do_to_a_set(
+    fn intset_edits_match_set_model(
         edits in vec((integer(), any::<bool>()), 0..120)
     ) {
         let (mut bytes, mut model) = (Vec::new(), BTreeSet::new());
@@ -360,7 +360,7 @@ proptest! {
     }
 
     #[test]
-    fn elements_are_equal_and_ordered_as_their_bytes_are(one in element(), other in element()) {
+    fn elements_compare_like_their_bytes(one in element(), other in element()) {
         let (first, second) = (Element::new(&one), Element::new(&other));
         assert_eq!(first == second, one == other);
         assert_eq!(first.cmp_bytes(second), one.cmp(&other));
@@ -371,27 +371,27 @@ proptest! {
     }
 
     #[test]
-    fn integers_come_back_as_the_same_text(integer: i64) {
+    fn integers_round_trip_as_text(integer: i64) {
         assert_eq!(Element::from_integer(integer).to_vec(), integer.to_string().into_bytes());
         let text = integer.to_string();
         assert_eq!(Element::new(text.as_bytes()).integer(), Some(integer));
     }
 
     #[test]
-    fn scores_come_back_with_all_their_bits(score in score()) {
+    fn scores_round_trip_exactly(score in score()) {
         let bytes = sorted_set(&[(b"m", score)]);
         let (_, found) = Packed::new(&bytes).scores().next().unwrap();
         assert_eq!(found.to_bits(), score.to_bits());
     }
 
     #[test]
-    fn any_bytes_are_refused_or_the_one_form(bytes in vec(any::<u8>(), 0..40)) {
-        assert_refused_or_sound(&bytes);
+    fn random_bytes_are_rejected_or_canonical(bytes in vec(any::<u8>(), 0..40)) {
+        assert_rejected_or_valid(&bytes);
     }
 
-    /// Bytes that look more like a collection than any do.
+    /// Uses input that is closer to a valid collection than random bytes are.
     #[test]
-    fn near_bytes_are_refused_or_the_one_form(
+    fn almost_valid_bytes_are_rejected_or_canonical(
         entries in vec(
             proptest::sample::select(NEAR_ENTRIES),
             0..6,
@@ -399,11 +399,11 @@ proptest! {
         more in 0usize..8,
     ) {
         let number = (entries.len() + more / 6) as u16;
-        assert_refused_or_sound(&[&number.to_le_bytes()[..], &entries.concat()].concat());
+        assert_rejected_or_valid(&[&number.to_le_bytes()[..], &entries.concat()].concat());
     }
 }
 
-/// Reads and edits these bytes in every way, whatever they are.
+/// Runs every read and edit operation on `bytes`, which may be invalid.
 fn exercise(bytes: &[u8]) {
     let packed = Packed::new(bytes);
     let count = packed.iter().count();
@@ -473,8 +473,9 @@ fn exercise(bytes: &[u8]) {
     }
 }
 
-/// Bytes that are accepted are those that edits would have made, and read alike from both ends.
-fn assert_refused_or_sound(bytes: &[u8]) {
+/// Asserts that `bytes` is either rejected, or is canonically encoded and reads the same in both
+/// directions.
+fn assert_rejected_or_valid(bytes: &[u8]) {
     exercise(bytes);
     let packed = Packed::new(bytes);
     let read = |elements: Vec<Element<'_>>| {
@@ -517,7 +518,7 @@ fn assert_refused_or_sound(bytes: &[u8]) {
 }
 
 #[test]
-fn every_change_of_a_byte_is_refused_or_sound() {
+fn single_byte_corruption_is_rejected_or_valid() {
     let long = [b'x'; 140];
     let samples = [
         packed(&[b"", b"a", b"7", b"100", b"-1", b"hello", &long, b"-9000000000", b"1.5"]),
@@ -532,46 +533,49 @@ fn every_change_of_a_byte_is_refused_or_sound() {
     let mut refused = 0;
     let mut changed = 0;
     for sample in &samples {
-        assert_refused_or_sound(sample);
+        assert_rejected_or_valid(sample);
         for at in 0..sample.len() {
             for change in 1..=u8::MAX {
                 let mut bytes = sample.clone();
                 bytes[at] ^= change;
-                assert_refused_or_sound(&bytes);
-                // The number of entries is told twice, by itself and by the end.
+                assert_rejected_or_valid(&bytes);
+                // The total length also determines the entry count, so a corrupt header is always
+                // detected.
                 assert!(at >= 2 || check(sample).is_err() || check(&bytes).is_err());
                 changed += 1;
                 refused += usize::from(check(&bytes).is_err());
             }
-            assert_refused_or_sound(&sample[..at]);
+            assert_rejected_or_valid(&sample[..at]);
             assert!(check(&sample[..at]).is_err() || intset::check(sample).is_ok());
             let longer = [&sample[..at], &[0], &sample[at..]].concat();
-            assert_refused_or_sound(&longer);
+            assert_rejected_or_valid(&longer);
         }
     }
-    // Bytes of texts and integers are as good as others; all else is told.
+    // A changed string or integer payload can still be valid. All other corruption is detected.
     assert!(refused > 0 && refused < changed);
 }
 
 #[test]
-fn a_reader_of_nonsense_comes_to_an_end() {
-    // Five entries are said, two are there: each is read once, whichever way.
+fn reading_invalid_bytes_terminates() {
+    // The header claims five entries but only two exist. Each is returned once, in either
+    // direction.
     let mut ends = Packed::new(&[5, 0, 0x80, 0x81]).iter();
     assert_eq!(ends.next(), Some(Element::from_integer(0)));
     assert_eq!(ends.next_back(), Some(Element::from_integer(1)));
     assert_eq!((ends.next(), ends.next_back()), (None, None));
     let mut ends = Packed::new(&[5, 0, 0x80, 0x81]).iter();
     assert_eq!((ends.by_ref().rev().count(), ends.next()), (2, None));
-    // The number of entries looks like one.
+    // The header bytes look like an entry.
     let packed = Packed::new(&[3, 0]);
     assert_eq!((packed.get(2), packed.range(2..3).next()), (None, None));
     assert_eq!(packed.iter().next_back(), None);
     exercise(&[3, 0]);
-    // A length that differs at the end, and whose entry would begin at a byte that is its mark.
+    // The trailing length differs from the leading one, and points back to a byte that equals the
+    // marker.
     let bytes = [&[1, 0, 0xf0, 0xf0][..], &[b'x'; 0xf0], &[0xef, 0xf0]].concat();
     assert_eq!(Packed::new(&bytes).iter().next_back(), None);
-    // Read from the front, the second entry begins after the place at which the fourth does, read
-    // from the back.
+    // The second entry, located from the front, starts after the fourth entry, located from the
+    // back.
     let mut bytes = vec![4, 0, 2, 0x80, 0x80, 0x80];
     assert_eq!(Packed::new(&bytes).range(1..3).next(), None);
     PackedMut::new(&mut bytes).remove_range(1..3);
@@ -583,7 +587,7 @@ fn a_reader_of_nonsense_comes_to_an_end() {
 }
 
 #[test]
-fn each_rule_of_the_form_is_checked() {
+fn validation_enforces_every_format_rule() {
     let float = |score: f64| [&[0xfc][..], &score.to_le_bytes(), &[0xfc]].concat();
     let entries =
         |number: u16, entries: &[&[u8]]| [&number.to_le_bytes()[..], &entries.concat()].concat();
@@ -620,7 +624,7 @@ fn each_rule_of_the_form_is_checked() {
     ];
     for (bytes, why) in lists {
         assert_eq!(check(bytes), Err(*why), "{bytes:x?}");
-        assert_refused_or_sound(bytes);
+        assert_rejected_or_valid(bytes);
     }
     assert_eq!(check_pairs(&entries(1, &[&[0x80]])), Err("half a pair"));
     let twice = entries(4, &[&[0x80], &[0x81], &[0x80], &[0x82]]);
@@ -649,12 +653,12 @@ fn each_rule_of_the_form_is_checked() {
             entries(2, &[&[0x80], &[0xfa, 2, 0, 0, 0, 0, 0, 0x20, 0xfa]]),
             "a score in the form of another",
         ),
-        // 0.0 and -0.0 are one score.
+        // 0.0 and -0.0 are equal scores.
         (entries(4, &[&[0x81], &float(-0.0), &[0x80], &[0x80]]), "members out of order"),
     ];
     for (bytes, why) in sets {
         assert_eq!(check_scores(bytes), Err(*why), "{bytes:x?}");
-        assert_refused_or_sound(bytes);
+        assert_rejected_or_valid(bytes);
     }
 
     let int_sets: &[(&[u8], &str)] = &[
@@ -668,14 +672,14 @@ fn each_rule_of_the_form_is_checked() {
     ];
     for (bytes, why) in int_sets {
         assert_eq!(intset::check(bytes), Err(*why), "{bytes:x?}");
-        assert_refused_or_sound(bytes);
+        assert_rejected_or_valid(bytes);
     }
     assert_eq!(intset::check(&[8]), Ok(()));
 }
 
-/// The form as it stands on disks and goes to peers: it may not change.
+/// The encoding is stored on disk and sent to peers, so it must not change.
 #[test]
-fn the_form_is_as_described() {
+fn encoding_matches_documented_format() {
     assert_eq!(packed(&[]), [0, 0]);
     assert_eq!(
         packed(&[b"", b"ab", b"0", b"99", b"100", b"-1", b"1000", b"007"]),
@@ -704,7 +708,7 @@ fn the_form_is_as_described() {
 }
 
 #[test]
-fn the_overhead_is_two_bytes_an_element() {
+fn overhead_is_two_bytes_per_element() {
     let names: Vec<String> = (0..128).map(|n| format!("{n:-^16}")).collect();
     let names: Vec<&[u8]> = names.iter().map(String::as_bytes).collect();
     // A list or set of 128 elements.
@@ -713,16 +717,17 @@ fn the_overhead_is_two_bytes_an_element() {
         let elements: Vec<_> = elements.iter().map(Vec::as_slice).collect();
         assert_eq!(packed(&elements).len() - 128 * len, 2 + 128 * 2);
     }
-    // A hash of 64 fields of 16 bytes with values of 32.
+    // A hash of 64 fields, with 16-byte names and 32-byte values.
     let pairs: Vec<(&[u8], &[u8])> =
         names[..64].iter().map(|&key| (key, &[b'v'; 32][..])).collect();
     assert_eq!(hash(&pairs).len() - 64 * (16 + 32), 2 + 64 * 4);
-    // A sorted set: with the score, but for one that is small, whole, a time in ms, or a fraction.
+    // Overhead per sorted set member, including the score: a small integer, a larger integer, a
+    // timestamp in milliseconds, and two floats.
     for (score, bytes) in [(7.0, 3), (1000.0, 6), (1.7e12, 10), (0.5, 12), (-0.0, 12)] {
         let members: Vec<_> = names.iter().map(|&member| (member, score)).collect();
         assert_eq!(sorted_set(&members).len() - 128 * 16, 2 + 128 * bytes);
     }
-    // Integers, all of it.
+    // Total entry size for integers.
     for (text, bytes) in
         [("0", 1), ("99", 1), ("100", 3), ("-1", 3), ("12345", 4), ("1700000000000", 8)]
     {
@@ -735,7 +740,7 @@ fn the_overhead_is_two_bytes_an_element() {
 }
 
 #[test]
-fn a_collection_is_full_at_a_stated_limit() {
+fn edits_fail_at_entry_limit() {
     let mut bytes = Vec::new();
     let mut packed = PackedMut::new(&mut bytes);
     for n in 0..ENTRIES_MAX as i64 {
@@ -756,7 +761,7 @@ fn a_collection_is_full_at_a_stated_limit() {
     packed.insert_all(0, &[element; 2]).unwrap();
     assert_eq!(check(&bytes), Ok(()));
 
-    // Never read, so its memory is not there either.
+    // The zeroed buffer is never read, so its pages are never mapped.
     let long = vec![0; ELEMENT_BYTES_MAX + 1];
     let before = bytes.clone();
     let mut packed = PackedMut::new(&mut bytes);
@@ -765,7 +770,7 @@ fn a_collection_is_full_at_a_stated_limit() {
 }
 
 #[test]
-fn lengths_are_kept_up_to_the_longest_element_in_use() {
+fn lengths_round_trip_at_every_width() {
     let lengths = [0, 1, 127, 128, 255, 256, 65_535, 65_536, (1 << 24) - 1, 1 << 24];
     let elements: Vec<_> = lengths.iter().map(|&len| vec![b'x'; len]).collect();
     let bytes = packed(&elements.iter().map(Vec::as_slice).collect::<Vec<_>>());
@@ -789,14 +794,14 @@ fn an_edit_within_the_capacity_does_not_allocate() {
 
 #[test]
 #[should_panic(expected = "entries 3..4 of 3")]
-fn an_edit_beyond_the_end_is_a_mistake() {
+fn out_of_bounds_edit_panics() {
     let mut bytes = packed(&[b"a", b"b", b"c"]);
     PackedMut::new(&mut bytes).remove(3);
 }
 
 #[test]
 #[should_panic(expected = "a score is a number")]
-fn a_score_is_a_number() {
+fn nan_score_panics() {
     Element::from_score(f64::NAN);
 }
 

@@ -1,28 +1,31 @@
-//! The index: from a member to the leaf that has it.
+//! The hash index of a sorted set, which maps each member to its leaf.
 //!
-//! It is an extendible hash table of small segments, as the table of keys is, with four bytes a
-//! member:
+//! Like the key table, it is an extendible hash table with small segments. Each member uses one
+//! four-byte cell:
 //!
 //! ```text
 //!             depth top bits             low 16 bits, the tag
 //!   hash =  | 0 1 1 ..     ..    | .. .. |
 //!               |                   |
-//!   directory   v                   |  top bits of it, 12 at first: the tag of the cell
+//!   directory   v                   |  its top bits (initially 12) are the cell's tag
 //!   | . | . | . | ..   |            v
 //!     |   \____________ | ..      cell: | tag, 12 | leaf, 20 |
 //!     |________________ | ..
 //!                        segment: cells [tag|leaf][      ][tag|leaf] .. up to 256
 //! ```
 //!
-//! - A cell does not say where in the leaf the member is. So entries that move within a leaf do not
-//!   concern the index, and equal cells are interchangeable: to note that a member moved to another
-//!   leaf, any cell with its tag and its old leaf will do.
-//! - A member's place in its segment is given by the tag alone, so resizing a segment and merging
-//!   two of them touch the cells only. To split one, the hashes of its members are needed. Each is
-//!   looked for in its leaf by its print, which is the top byte of the tag.
-//! - Segments grow by an eighth to a quarter, not twofold, so at least two thirds of the cells are
-//!   in use, or one third after removals. Small segments that were split are merged again.
-//! - A leaf whose number needs more bits takes them from the tags, segment by segment.
+//! - A cell does not store the member's position in the leaf, so moving entries within a leaf needs
+//!   no index update. Equal cells are interchangeable: when a member moves to another leaf, any
+//!   cell with its tag and old leaf can be updated.
+//!
+//! - The tag alone determines a cell's position in its segment, so resizing and merging segments
+//!   read only the cells. Splitting a segment needs the members' full hashes. Each member is found
+//!   in its leaf by its fingerprint, which is the top byte of the tag.
+//!
+//! - Segments grow by an eighth to a quarter instead of doubling. The load factor is therefore at
+//!   least 2/3, or 1/3 after removals. Split segments merge again when they become small.
+//!
+//! - When a leaf id needs more bits, the affected segment shortens its tags.
 
 use super::leaf::ScoredMember;
 use super::slab::Rows;
@@ -33,57 +36,59 @@ use crate::table::{Cursor, PREFIX_BITS, TAG_BITS, prefetch};
 use crate::tables::KeyHasher;
 use smallvec::SmallVec;
 
-/// Bits of a cell's tag while leaf numbers are small enough.
+/// The number of tag bits in a cell, as long as leaf ids fit in the remaining bits.
 const CELL_TAG_BITS: u32 = 12;
-/// The fewest bits of a cell's tag: two to the power of 28 leaves are more than 500 GB.
+/// The minimum number of tag bits in a cell. It allows 2^28 leaves, which is more than 500 GB.
 const CELL_TAG_BITS_MIN: u32 = 4;
-/// A cell without a member: its leaf number is never given.
+/// The value of an empty cell. Its all-ones leaf id is never stored in a segment.
 const EMPTY: u32 = u32::MAX;
-/// Cells of the smallest segment.
+/// The minimum number of cells in a segment.
 const CELLS_MIN: usize = 14;
-/// The directory has at most so many entries for each segment; past that, segments grow instead.
+/// The maximum ratio of directory entries to segments. A segment grows instead of splitting if
+/// doubling the directory would exceed it.
 const DIRECTORY_SLACK: usize = 8;
-/// How far ahead of the leaf looked at a split prefetches prints.
-const PRINTS_AHEAD: usize = 4;
+/// The number of cells to look ahead when a split prefetches leaf fingerprints.
+const PREFETCH_DISTANCE: usize = 4;
 
-/// Hashes of a leaf's members; mostly of one.
+/// The hashes of a batch of members from one leaf. A batch usually has one member.
 type Hashes = SmallVec<[u64; 4]>;
 
-/// The byte of a member's hash that is kept beside it in the leaf.
+/// Returns the fingerprint: the byte of a member's hash that is stored with it in the leaf.
 #[inline]
-pub(super) fn print(hash: u64) -> u8 {
+pub(super) fn fingerprint(hash: u64) -> u8 {
     (hash as u16 >> 8) as u8
 }
 
-/// The least hash with this prefix of [`PREFIX_BITS`].
+/// Returns the smallest hash whose top [`PREFIX_BITS`] bits are `prefix`.
 #[inline]
 fn hash_from(prefix: u64) -> u64 {
     prefix << (64 - PREFIX_BITS)
 }
 
-/// Segments that a change after a clone notes anew.
-const SEGMENTS: usize = 256;
+/// The number of segments per chunk. The first write after a clone copies one chunk of segment
+/// headers.
+const SEGMENTS_PER_CHUNK: usize = 256;
 
-/// Members by hash: which leaf has them.
+/// An extendible hash table from member hashes to leaf ids.
 #[derive(Clone)]
 pub(super) struct Index {
     hasher: KeyHasher,
-    /// For each value of the hash's top `depth` bits the segment of its members.
+    /// The segment index for each value of the hash's top `depth` bits.
     directory: SharedSlice<u32>,
     depth: u32,
-    segments: Rows<IndexSegment, SEGMENTS>,
-    /// How many segments there are of each depth.
+    segments: Rows<IndexSegment, SEGMENTS_PER_CHUNK>,
+    /// The number of segments at each local depth.
     depths: [u32; PREFIX_BITS as usize + 1],
-    /// What the cells of all segments have allocated.
+    /// The total allocation size of all segments' cells in bytes.
     heap: usize,
-    /// Cells of a segment that had rather split than grow.
+    /// The cell count at which a full segment splits instead of growing, if possible.
     cells_split: usize,
 }
 
 impl Index {
     pub(super) fn new(hasher: KeyHasher, cells_split: usize) -> Index {
         let (mut segments, first) =
-            (Rows::default(), IndexSegment::with_room(0, 0, 0, CELL_TAG_BITS));
+            (Rows::default(), IndexSegment::with_capacity(0, 0, 0, CELL_TAG_BITS));
         let heap = first.cells.heap();
         segments.push(first);
         let mut depths = [0; PREFIX_BITS as usize + 1];
@@ -99,13 +104,13 @@ impl Index {
         }
     }
 
-    /// The member's hash.
+    /// Returns the hash of `member`.
     #[inline]
     pub(super) fn hash(&self, member: &[u8]) -> u64 {
         self.hasher.hash(member)
     }
 
-    /// The memory held.
+    /// Returns the memory usage in bytes.
     #[inline]
     pub(super) fn bytes(&self) -> usize {
         self.heap + self.segments.bytes() + self.directory.heap()
@@ -113,7 +118,7 @@ impl Index {
 
     #[inline]
     fn entry(&self, hash: u64) -> usize {
-        // In two steps, since none of 64 bits cannot be had by one shift.
+        // Shift in two steps, because depth 0 would need a shift by 64, which overflows.
         ((hash >> (64 - PREFIX_BITS)) >> (PREFIX_BITS - self.depth)) as usize
     }
 
@@ -122,19 +127,24 @@ impl Index {
         self.directory[self.entry(hash)] as usize
     }
 
-    /// Prefetches what a change of a member of this hash begins with.
+    /// Prefetches the reference count of the segment for `hash`, which a write reads first.
     #[inline]
     pub(super) fn prefetch_change(&self, hash: u64) {
         self.segments[self.route(hash)].cells.prefetch_owners();
     }
 
-    /// What `look` finds in one of the leaves that may have a member of this hash.
+    /// Calls `search_leaf` on each leaf that may contain a member with this hash, and returns the first
+    /// `Some` result.
     #[inline]
-    pub(super) fn find<T>(&self, hash: u64, look: impl FnMut(u32) -> Option<T>) -> Option<T> {
-        self.segments[self.route(hash)].find(hash as u16, look)
+    pub(super) fn find<T>(
+        &self,
+        hash: u64,
+        search_leaf: impl FnMut(u32) -> Option<T>,
+    ) -> Option<T> {
+        self.segments[self.route(hash)].find(hash as u16, search_leaf)
     }
 
-    /// Notes a member that was put into a leaf.
+    /// Indexes a member that has already been inserted into `leaf`.
     pub(super) fn insert(&mut self, hash: u64, leaf: u32, tree: &Tree) {
         let mut at = self.route(hash);
         while self.segments[at].is_full() {
@@ -153,7 +163,7 @@ impl Index {
         self.segments[at].insert(hash as u16, leaf);
     }
 
-    /// Notes that some members moved from one leaf to another.
+    /// Updates the index for entries that move from leaf `from` to leaf `to`.
     pub(super) fn moved<'a>(
         &mut self,
         entries: impl Iterator<Item = ScoredMember<'a>>,
@@ -166,7 +176,7 @@ impl Index {
         }
     }
 
-    /// Forgets some members of a leaf.
+    /// Removes the given entries of `leaf` from the index.
     pub(super) fn removed<'a>(
         &mut self,
         entries: impl Iterator<Item = ScoredMember<'a>>,
@@ -177,7 +187,8 @@ impl Index {
         }
     }
 
-    /// The hashes of some members, whose cells are about to be looked for: all misses at once.
+    /// Returns the hashes of the entries' members, and prefetches their cells so that the cache
+    /// misses overlap.
     fn hashes<'a>(&self, entries: impl Iterator<Item = ScoredMember<'a>>) -> Hashes {
         let hashes: Hashes = entries.map(|entry| self.hash(entry.member)).collect();
         if hashes.len() > 1 {
@@ -199,7 +210,7 @@ impl Index {
         segment.remove(cell);
         let (len, capacity) = (segment.len as usize, segment.cells.len());
         if capacity > CELLS_MIN && len * 3 < capacity {
-            self.resize(at, IndexSegment::room(len + len / 4));
+            self.resize(at, IndexSegment::capacity_for(len + len / 4));
         }
         if len * 8 < self.cells_split && self.depth > 0 {
             self.merge(at);
@@ -213,7 +224,8 @@ impl Index {
         self.heap += segment.cells.heap();
     }
 
-    /// Splits a segment by the next bit of the hash. `newcomer` is in its leaf and not yet here.
+    /// Splits a segment on the next hash bit. `newcomer` is the hash and leaf of a member that is
+    /// already in the tree but not yet indexed.
     fn split(&mut self, left: usize, newcomer: (u64, u32), tree: &Tree) {
         let right = self.segments.len();
         let IndexSegment { depth, prefix, .. } = self.segments[left];
@@ -230,7 +242,7 @@ impl Index {
         let mut parts = [Vec::new(), Vec::new()];
         let mut met = false;
         for (leaf, hash) in self.members(tree, &old) {
-            // Once: a member with the same hash may be there by right.
+            // Skip only one match, because an indexed member may have the same hash and leaf.
             if (hash, leaf) == newcomer && !std::mem::replace(&mut met, true) {
                 continue;
             }
@@ -240,7 +252,7 @@ impl Index {
         let room = old.tag_bits;
         for (part, at) in parts.iter().zip([left, right]) {
             let prefix = if at == left { prefix } else { prefix | half };
-            let mut segment = IndexSegment::with_room(part.len() + 1, prefix, depth + 1, room);
+            let mut segment = IndexSegment::with_capacity(part.len() + 1, prefix, depth + 1, room);
             self.heap += segment.cells.heap();
             for &(tag, leaf) in part {
                 segment.insert(tag, leaf);
@@ -255,7 +267,8 @@ impl Index {
         self.depths[depth as usize + 1] += 2;
     }
 
-    /// Makes one segment of this one and its buddy, the other half of a split, if both are small.
+    /// Merges a segment with its buddy (the other half of the split that created it) if both are
+    /// small.
     fn merge(&mut self, at: usize) {
         let IndexSegment { depth, prefix, len, .. } = self.segments[at];
         if depth == 0 {
@@ -270,7 +283,7 @@ impl Index {
         let prefix = prefix & !half;
         let tag_bits = self.segments[at].tag_bits.min(other.tag_bits);
         let both = (len + other.len) as usize;
-        let mut merged = IndexSegment::with_room(both + both / 4, prefix, depth - 1, tag_bits);
+        let mut merged = IndexSegment::with_capacity(both + both / 4, prefix, depth - 1, tag_bits);
         for part in [at, buddy] {
             let part = &self.segments[part];
             self.heap -= part.cells.heap();
@@ -279,7 +292,7 @@ impl Index {
             }
         }
         self.heap += merged.cells.heap();
-        // The lower place is kept: the last segment, which moves to the other, is not it.
+        // Keep the lower index, so that `swap_remove` cannot move the merged segment.
         let (kept, freed) = (at.min(buddy), at.max(buddy));
         self.segments[kept] = merged;
         self.point(prefix, depth - 1, kept);
@@ -297,18 +310,18 @@ impl Index {
         }
     }
 
-    /// Points the directory's entries of a prefix to a segment.
+    /// Points all directory entries for `prefix` at `segment`.
     fn point(&mut self, prefix: u32, depth: u32, segment: usize) {
         let first = self.entry(hash_from(prefix.into()));
         let run = first..first + (1 << (self.depth - depth));
         self.directory.make_mut()[run].fill(segment as u32);
     }
 
-    /// The members of a segment by leaf and hash, found in three passes, so that the misses of each
-    /// overlap: heads of leaves, prints, members.
+    /// Returns the leaf and hash of each member of a segment. Makes separate passes over the leaf
+    /// headers, fingerprints and members, so that the cache misses in each pass overlap.
     fn members(&self, tree: &Tree, segment: &IndexSegment) -> Vec<(u32, u64)> {
         let mut cells: Vec<u32> = segment.cells_from(0).collect();
-        // Equal cells stand for as many members of one leaf, which one look finds.
+        // Equal cells refer to members of the same leaf, and one search finds them all.
         cells.sort_unstable();
         cells.dedup();
         for &cell in &cells {
@@ -316,15 +329,15 @@ impl Index {
         }
         let mut candidates = Vec::with_capacity(cells.len() * 2);
         for (at, &cell) in cells.iter().enumerate() {
-            if let Some(&ahead) = cells.get(at + PRINTS_AHEAD) {
-                let prints = tree.leaves[segment.leaf(ahead)].prints_address();
+            if let Some(&ahead) = cells.get(at + PREFETCH_DISTANCE) {
+                let prints = tree.leaves[segment.leaf(ahead)].fingerprints_address();
                 prefetch(prints);
                 prefetch(prints.wrapping_add(64));
                 prefetch(prints.wrapping_add(128));
             }
             let leaf = &tree.leaves[segment.leaf(cell)];
-            let (print, mask) = segment.print(cell);
-            leaf.each_print(print, mask, |at| {
+            let (fingerprint, mask) = segment.fingerprint(cell);
+            leaf.each_fingerprint_match(fingerprint, mask, |at| {
                 let offset = leaf.offset(at);
                 prefetch(leaf.body_address(offset));
                 candidates.push((cell, at, offset));
@@ -334,14 +347,14 @@ impl Index {
         for (cell, at, offset) in candidates {
             let leaf = segment.leaf(cell);
             let hash = self.hash(tree.leaves[leaf].member_from(at, offset));
-            if segment.means(cell, hash) {
+            if segment.matches_hash(cell, hash) {
                 members.push((leaf, hash));
             }
         }
         members
     }
 
-    /// Visits the members that a cell and its equals stand for, with their hashes.
+    /// Visits all members that match `cell`, with their hashes.
     fn each_member<'a>(
         &self,
         tree: &'a Tree,
@@ -350,23 +363,24 @@ impl Index {
         mut visit: impl FnMut(u64, ScoredMember<'a>),
     ) {
         let leaf = &tree.leaves[segment.leaf(cell)];
-        let (print, mask) = segment.print(cell);
-        leaf.each_print(print, mask, |at| {
+        let (fingerprint, mask) = segment.fingerprint(cell);
+        leaf.each_fingerprint_match(fingerprint, mask, |at| {
             let entry = leaf.entry(at);
             let hash = self.hash(entry.member);
-            if segment.means(cell, hash) {
+            if segment.matches_hash(cell, hash) {
                 visit(hash, entry);
             }
         });
     }
 
-    /// Visits members from `cursor` on (0 = start) until at least `budget` were visited; returns the
-    /// next cursor, 0 at the end.
+    /// Visits at least `budget` members starting at `cursor`, and returns the next cursor. A scan
+    /// starts and ends with cursor 0.
     ///
-    /// A cursor is about a *window*, all hashes with a prefix. It says that what lies before the window
-    /// was visited, and in it each member with a lesser tag. Where the segment around it was split,
-    /// the first part becomes the window; where it was merged, the window is a part of the segment,
-    /// and so are the ones behind it. So the place (prefix, tag) only ever grows.
+    /// A cursor consists of a *window* (all hashes with a given prefix) and a tag. All members
+    /// before the window have been visited, as have those in the window with a smaller tag. If the
+    /// window's segment has split, the window narrows to the first part. If it has merged, this
+    /// window and the following ones each cover part of the merged segment. Either way, the
+    /// position (prefix, tag) only increases.
     pub(super) fn scan<'a>(
         &'a self,
         tree: &'a Tree,
@@ -382,7 +396,7 @@ impl Index {
             let window = |hash: u64| (hash >> (64 - PREFIX_BITS) ^ prefix) >> (PREFIX_BITS - depth);
             let first = tag & !(u16::MAX >> segment.tag_bits);
             let mut cells: Vec<u32> = segment.cells_from(first).collect();
-            // By tag, then by leaf.
+            // Sort by tag, then by leaf.
             cells.sort_unstable();
             let mut last = None;
             for equal in cells.chunk_by(|a, b| a == b) {
@@ -403,7 +417,8 @@ impl Index {
             if prefix == 1 << PREFIX_BITS {
                 return 0;
             }
-            // The largest window that begins there: nothing is known of it.
+            // The next segment's depth is unknown, so use the largest window that starts at this
+            // prefix.
             (depth, tag) = (PREFIX_BITS - prefix.trailing_zeros(), 0);
             if left == 0 {
                 return Cursor { prefix, depth, tag }.encode();
@@ -411,14 +426,15 @@ impl Index {
         }
     }
 
-    /// Gives up a segment, or many that others own too; `false` when none is left.
-    pub(super) fn give_up(&mut self) -> bool {
+    /// Performs one step of lazy freeing: drops one segment, or a whole chunk of shared segments.
+    /// Returns `false` if none were left.
+    pub(super) fn free_step(&mut self) -> bool {
         self.directory = SharedSlice::default();
         let Index { segments, heap, .. } = self;
-        segments.give_up(|segment| *heap -= segment.cells.heap())
+        segments.free_step(|segment| *heap -= segment.cells.heap())
     }
 
-    /// Gives all tags so few bits, as if there were many leaves.
+    /// Shortens all tags to `bits` bits, to simulate a set with many leaves.
     #[cfg(test)]
     pub(super) fn narrow_tags(&mut self, bits: u32) {
         for at in 0..self.segments.len() {
@@ -427,7 +443,7 @@ impl Index {
         }
     }
 
-    /// Asserts what must hold; returns the number of members.
+    /// Asserts the index's invariants and returns the number of members.
     #[cfg(test)]
     pub(super) fn check(&self, tree: &Tree) -> usize {
         assert_eq!(self.directory.len(), 1 << self.depth);
@@ -457,21 +473,21 @@ impl Index {
     }
 }
 
-/// A small hash table with linear probing, placed by the tag alone.
+/// A small hash table with linear probing, keyed by tag.
 ///
-/// A cell's *home* is the tag's share of the capacity. It lies there or in the run of cells in use
-/// that begins there, wrapped round at the end. At least a seventh of the cells is empty, so every
-/// probe ends.
+/// A cell's *home* position is its tag scaled to the capacity. The cell is stored at its home or in
+/// the run of occupied cells that follows it, wrapping around at the end. At least one seventh of
+/// the cells are empty, so every probe terminates.
 #[derive(Clone)]
 struct IndexSegment {
     cells: SharedSlice<u32>,
-    /// How many are in use.
+    /// The number of occupied cells.
     len: u32,
-    /// How many of the hash's top bits all members here share.
+    /// The local depth: the number of top hash bits that all members of the segment share.
     depth: u32,
-    /// These bits, followed by zeros, of [`PREFIX_BITS`].
+    /// The shared hash bits, padded with zeros to [`PREFIX_BITS`] bits.
     prefix: u32,
-    /// Bits of a cell's tag; the others are the leaf's.
+    /// The number of tag bits in each cell. The remaining bits store the leaf id.
     tag_bits: u32,
 }
 
@@ -485,59 +501,60 @@ impl Default for IndexSegment {
 }
 
 impl IndexSegment {
-    /// So many cells, or as many more as the allocator has room for.
+    /// Rounds the cell count `least` up to fill an allocator size class.
     fn cells_of(least: usize) -> usize {
         (class(OWNERS_BYTES + least * size_of::<u32>()) - OWNERS_BYTES) / size_of::<u32>()
     }
 
-    /// The number of cells for so many members.
-    fn room(len: usize) -> usize {
+    /// Returns the number of cells to allocate for `len` members.
+    fn capacity_for(len: usize) -> usize {
         IndexSegment::cells_of((len + len / 6 + 2).max(CELLS_MIN))
     }
 
-    fn with_room(len: usize, prefix: u32, depth: u32, tag_bits: u32) -> IndexSegment {
-        let cells = SharedSlice::filled(IndexSegment::room(len), EMPTY);
+    fn with_capacity(len: usize, prefix: u32, depth: u32, tag_bits: u32) -> IndexSegment {
+        let cells = SharedSlice::filled(IndexSegment::capacity_for(len), EMPTY);
         IndexSegment { cells, len: 0, depth, prefix, tag_bits }
     }
 
-    /// Whether a member more would take the last of the empty cells that probing needs.
+    /// Returns whether another member would push the load factor above 6/7.
     #[inline]
     fn is_full(&self) -> bool {
         (self.len as usize + 1) * 7 > self.cells.len() * 6
     }
 
-    /// The tag of a cell in use, followed by zeros.
+    /// Returns the tag of an occupied cell, padded with zeros to 16 bits.
     #[inline]
     fn tag(&self, cell: u32) -> u16 {
         ((cell >> (32 - self.tag_bits)) << (TAG_BITS - self.tag_bits)) as u16
     }
 
-    /// The leaf of a cell in use.
+    /// Returns the leaf id of an occupied cell.
     #[inline]
     fn leaf(&self, cell: u32) -> u32 {
         cell & (u32::MAX >> self.tag_bits)
     }
 
-    /// Whether a leaf's number fits beside the tags. The last number of all is the empty cell's.
+    /// Returns whether a leaf id fits in a cell at the current tag width. The all-ones id is
+    /// reserved for empty cells.
     #[inline]
-    fn takes(&self, leaf: u32) -> bool {
+    fn fits_leaf(&self, leaf: u32) -> bool {
         leaf < u32::MAX >> self.tag_bits
     }
 
-    /// The cell of a leaf that [`IndexSegment::takes`].
+    /// Encodes a cell. The leaf id must satisfy [`IndexSegment::fits_leaf`].
     #[inline]
     fn cell(&self, tag: u16, leaf: u32) -> u32 {
         (u32::from(tag) << 16) & !(u32::MAX >> self.tag_bits) | leaf
     }
 
-    /// Where a search for a tag begins.
+    /// Returns the position at which probing for `tag` starts.
     #[inline]
     fn home(&self, tag: u16) -> usize {
         let tag = tag & !(u16::MAX >> self.tag_bits);
         (usize::from(tag) * self.cells.len()) >> TAG_BITS
     }
 
-    /// Prefetches the cell at which a search for a tag begins, which may be changed.
+    /// Prefetches the home cell of `tag` and the reference count, in preparation for a write.
     #[inline]
     fn prefetch_home(&self, tag: u16) {
         self.cells.prefetch_owners();
@@ -550,7 +567,7 @@ impl IndexSegment {
     }
 
     #[inline]
-    fn find<T>(&self, tag: u16, mut look: impl FnMut(u32) -> Option<T>) -> Option<T> {
+    fn find<T>(&self, tag: u16, mut search_leaf: impl FnMut(u32) -> Option<T>) -> Option<T> {
         let mut at = self.home(tag);
         let wanted = tag & !(u16::MAX >> self.tag_bits);
         loop {
@@ -559,7 +576,7 @@ impl IndexSegment {
                 return None;
             }
             if self.tag(cell) == wanted
-                && let Some(found) = look(self.leaf(cell))
+                && let Some(found) = search_leaf(self.leaf(cell))
             {
                 return Some(found);
             }
@@ -567,27 +584,28 @@ impl IndexSegment {
         }
     }
 
-    /// The cells in use with at least this tag.
+    /// Returns the occupied cells whose tag is at least `tag`.
     fn cells_from(&self, tag: u16) -> impl Iterator<Item = u32> {
         self.cells.iter().copied().filter(move |&cell| cell != EMPTY && self.tag(cell) >= tag)
     }
 
-    /// The print of a cell's member, and which bits of it are known.
-    fn print(&self, cell: u32) -> (u8, u8) {
+    /// Returns the fingerprint of a cell's member, and a mask of the fingerprint bits that the cell
+    /// stores.
+    fn fingerprint(&self, cell: u32) -> (u8, u8) {
         let known = !(u16::MAX >> self.tag_bits);
-        (print(self.tag(cell).into()), print(known.into()))
+        (fingerprint(self.tag(cell).into()), fingerprint(known.into()))
     }
 
-    /// Whether a cell may stand for a member of its leaf with this hash.
-    fn means(&self, cell: u32, hash: u64) -> bool {
+    /// Returns whether `hash` matches both the segment's prefix and the cell's tag.
+    fn matches_hash(&self, cell: u32, hash: u64) -> bool {
         let differing = (hash >> (64 - PREFIX_BITS)) as u32 ^ self.prefix;
         let known = !(u16::MAX >> self.tag_bits);
         differing >> (PREFIX_BITS - self.depth) == 0 && hash as u16 & known == self.tag(cell)
     }
 
-    /// Where there is a cell of this tag and leaf.
+    /// Returns the position of a cell with this tag and leaf.
     fn position(&self, tag: u16, leaf: u32) -> Option<usize> {
-        if !self.takes(leaf) {
+        if !self.fits_leaf(leaf) {
             return None;
         }
         let wanted = self.cell(tag, leaf);
@@ -601,9 +619,9 @@ impl IndexSegment {
         None
     }
 
-    /// Puts a cell into a segment that is not full.
+    /// Inserts a cell. The segment must not be full.
     fn insert(&mut self, tag: u16, leaf: u32) {
-        if !self.takes(leaf) {
+        if !self.fits_leaf(leaf) {
             let mut bits = self.tag_bits;
             while bits > CELL_TAG_BITS_MIN && leaf >= u32::MAX >> bits {
                 bits -= 1;
@@ -620,26 +638,27 @@ impl IndexSegment {
         self.len += 1;
     }
 
-    /// Replaces the leaf of a member of this tag.
+    /// Changes the leaf id of one cell with this tag from `from` to `to`.
     fn replace(&mut self, tag: u16, from: u32, to: u32) {
-        // The member was put here with its old leaf, and each of its moves is told once.
+        // The cell must exist: the member was indexed on insertion, and each move is recorded
+        // exactly once.
         let Some(at) = self.position(tag, from) else {
             unreachable!("a member is missing from the index")
         };
-        if self.takes(to) {
+        if self.fits_leaf(to) {
             self.cells.make_mut()[at] = self.cell(tag, to);
         } else {
-            // The number needs another bit, which rearranges the segment.
+            // The new leaf id needs more bits, so the insert rebuilds the segment.
             self.remove(at);
             self.insert(tag, to);
         }
     }
 
-    /// Empties a cell.
+    /// Removes the cell at position `at`.
     fn remove(&mut self, at: usize) {
         self.len -= 1;
-        // Each following cell of the run moves into the hole unless its home lies behind it (Knuth
-        // 6.4, algorithm R).
+        // Backward-shift deletion: each following cell in the run moves into the hole, unless its
+        // home is after the hole (Knuth 6.4, algorithm R).
         let capacity = self.cells.len();
         let behind =
             |from: usize, to: usize| if to >= from { to - from } else { to + capacity - from };
@@ -656,7 +675,7 @@ impl IndexSegment {
         self.cells.make_mut()[hole] = EMPTY;
     }
 
-    /// Moves all to so many cells, with so many bits of their tags.
+    /// Rebuilds the segment with `capacity` cells and `tag_bits` bits per tag.
     fn rebuild(&mut self, capacity: usize, tag_bits: u32) {
         let cells = SharedSlice::filled(capacity, EMPTY);
         let old = std::mem::replace(self, IndexSegment { cells, len: 0, tag_bits, ..*self });
@@ -690,8 +709,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_segment_takes_any_leaf_number() {
-        let mut segment = IndexSegment::with_room(40, 0, 0, CELL_TAG_BITS);
+    fn segment_narrows_tags_for_large_leaf_ids() {
+        let mut segment = IndexSegment::with_capacity(40, 0, 0, CELL_TAG_BITS);
         let tag = |n: u32| (n * 1637) as u16;
         for n in 0..40 {
             segment.insert(tag(n), n);
@@ -710,7 +729,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_is_read_as_it_was_written() {
+    fn cursor_round_trips() {
         for depth in 0..=PREFIX_BITS {
             let prefix = ((1 << PREFIX_BITS) - 1) & !((1 << (PREFIX_BITS - depth)) - 1);
             for tag in [0, 1, u16::MAX] {

@@ -1,17 +1,18 @@
-//! A leaf: some entries in order, column by column, in one allocation.
+//! A B+tree leaf: sorted entries, stored column by column in one allocation.
 //!
 //! ```text
-//! | scores, 8 each | prints, 1 each | lengths, 1 each | members, one after the other | room |
+//! | scores, 8 each | fingerprints, 1 each | lengths, 1 each | members, concatenated | free |
 //! ```
 //!
-//! A *print* is a byte of the member's hash. To find a member among the hundred of a leaf is to
-//! compare a hundred prints, which a processor does some dozens at a time, and about one member.
-//! Where a member begins is the sum of the lengths before it, which is as quick.
+//! A *fingerprint* is one byte of the member's hash. A lookup in a leaf of 100 entries compares 100
+//! fingerprints, dozens at a time with SIMD, and then about one member. A member's offset is the
+//! sum of the preceding lengths, which is equally fast to compute.
 //!
-//! A member longer than [`INLINE_MAX`] is stored apart, and its length here is [`LONG`]. Such members
-//! are in the order of their entries, so which one is an entry's is told by the lengths before it.
+//! A member longer than [`INLINE_MAX`] is stored out of line, and its length byte is [`LONG`].
+//! Out-of-line members are kept in entry order, so an entry finds its member by counting the
+//! preceding `LONG` bytes.
 //!
-//! Clones of a leaf share the allocation until one of them is changed ([`SharedSlice`]).
+//! Clones of a leaf share the allocation until one of them is modified ([`SharedSlice`]).
 
 use crate::item::class;
 use crate::shared::{OWNERS_BYTES, SharedSlice};
@@ -19,80 +20,83 @@ use crate::table::prefetch;
 use std::cmp::Ordering;
 use std::ops::Range;
 
-/// No leaf.
+/// The null leaf id.
 pub(super) const NONE: u32 = u32::MAX;
-/// The longest member that lies in a leaf: a leaf holds a dozen of them at least.
+/// The maximum length in bytes of an inline member. A leaf therefore has space for at least a dozen
+/// entries.
 pub(super) const INLINE_MAX: usize = 254;
-/// The length that stands for a member stored apart.
+/// The length byte that marks an out-of-line member.
 const LONG: u8 = u8::MAX;
-/// Bytes of a leaf for a member stored apart.
+/// The number of bytes that an out-of-line member counts towards its leaf's size.
 const LONG_BYTES: usize = size_of::<SharedSlice<u8>>();
-/// So many entries that each went on from the one before are entries that come in order.
-const RUN: u16 = 4;
-/// Bytes of an entry besides its member.
+/// The number of consecutive adjacent inserts after which a leaf treats its inserts as sequential.
+const SEQUENTIAL_RUN_MIN: u16 = 4;
+/// The size of an entry in bytes, excluding its member.
 const COLUMNS: usize = 10;
 
 const _: () = assert!(INLINE_MAX < LONG as usize);
 
-/// A place in the order of entries: between those before it and the others.
+/// A search key: a boundary in the entry order that separates the entries before it from the rest.
 #[derive(Clone, Copy)]
-pub(super) struct Cut<'a> {
+pub(super) struct OrderBoundary<'a> {
     pub(super) score: f64,
     pub(super) tie: Tie<'a>,
 }
 
-/// Which entries of a cut's score are before it.
+/// The tie-break rule that selects which entries with exactly the boundary's score come before the
+/// boundary.
 #[derive(Clone, Copy)]
 pub(super) enum Tie<'a> {
-    /// None.
+    /// No entry with that score.
     None,
-    /// All.
+    /// Every entry with that score.
     All,
-    /// Those with a lesser member.
+    /// The entries whose member is less than the given one.
     Below(&'a [u8]),
-    /// Those with a lesser member, or this one.
+    /// The entries whose member is less than or equal to the given one.
     UpTo(&'a [u8]),
 }
 
-impl<'a> Cut<'a> {
-    /// Where this entry is or would be.
+impl<'a> OrderBoundary<'a> {
+    /// Returns the boundary immediately before `(score, member)`, whether or not that entry exists.
     #[inline]
-    pub(super) fn at(score: f64, member: &'a [u8]) -> Cut<'a> {
-        Cut { score, tie: Tie::Below(member) }
+    pub(super) fn at(score: f64, member: &'a [u8]) -> OrderBoundary<'a> {
+        OrderBoundary { score, tie: Tie::Below(member) }
     }
 }
 
 /// An entry of a sorted set.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct ScoredMember<'a> {
-    /// What is unique.
+    /// The member, which is unique within the set.
     pub member: &'a [u8],
-    /// What it is ordered by, then by member.
+    /// The score. Entries are ordered by score and then by member.
     pub score: f64,
 }
 
 impl ScoredMember<'_> {
-    /// The order of a sorted set.
+    /// Compares two entries by score and then by member.
     pub(super) fn order(&self, other: &ScoredMember<'_>) -> Ordering {
         let scores = self.score.partial_cmp(&other.score).unwrap_or(Ordering::Equal);
         scores.then_with(|| self.member.cmp(other.member))
     }
 }
 
-// A head is half a byte a member.
+// At about 100 entries per leaf, this header costs half a byte per member.
 const _: () = assert!(size_of::<Leaf>() == 48);
 
-/// Some entries in order, with links to the leaves on both sides.
+/// A sorted sequence of entries, linked to the previous and next leaves.
 #[derive(Clone)]
 pub(super) struct Leaf {
-    /// The columns, and unused room.
+    /// The column data, followed by free space.
     columns: SharedSlice<u8>,
-    /// The members stored apart.
+    /// The out-of-line members, in entry order.
     longs: SharedSlice<SharedSlice<u8>>,
-    /// Bytes of the columns.
+    /// The number of bytes in use in `columns`.
     used: u16,
     len: u16,
-    /// Where the last entry was put, and how many before it each went on from the one before.
+    /// The index of the most recent insert. `run` counts how many consecutive inserts were adjacent
+    /// to the previous one.
     latest: u16,
     run: u16,
     pub(super) prev: u32,
@@ -112,49 +116,49 @@ impl Leaf {
         usize::from(self.len)
     }
 
-    /// The same entries with other links.
+    /// Returns the leaf with its sibling links replaced.
     pub(super) fn linked(self, prev: u32, next: u32) -> Leaf {
         Leaf { prev, next, ..self }
     }
 
-    /// Bytes of the columns.
+    /// Returns the number of bytes in use in the columns.
     #[inline]
     fn used(&self) -> usize {
         usize::from(self.used)
     }
 
-    /// Bytes that the entries take in the leaf, those of members stored apart not included.
+    /// Returns the size of the entries in bytes. An out-of-line member counts only as its pointer.
     #[inline]
     pub(super) fn size(&self) -> usize {
         self.used() + self.longs.len() * LONG_BYTES
     }
 
-    /// How many members are stored apart.
+    /// Returns the number of out-of-line members.
     #[inline]
     pub(super) fn longs(&self) -> usize {
         self.longs.len()
     }
 
-    /// What the allocations take.
+    /// Returns the heap usage in bytes, including out-of-line members.
     #[inline]
     pub(super) fn heap(&self) -> usize {
         let longs: usize = self.longs.iter().map(SharedSlice::heap).sum();
         self.columns.heap() + self.longs.heap() + longs
     }
 
-    /// Bytes that an entry with this member takes in a leaf.
+    /// Returns the number of bytes that an entry with this member adds to a leaf's size.
     #[inline]
     pub(super) fn entry_bytes(member: &[u8]) -> usize {
         COLUMNS + if member.len() > INLINE_MAX { LONG_BYTES } else { member.len() }
     }
 
-    /// Where the columns lie that a look-up reads first, for a prefetch.
+    /// Returns the address of the fingerprint column, which a lookup reads first, for prefetching.
     #[inline]
-    pub(super) fn prints_address(&self) -> *const u8 {
+    pub(super) fn fingerprints_address(&self) -> *const u8 {
         self.columns.address().wrapping_add(8 * self.len())
     }
 
-    /// Where the bytes at an offset lie, for a prefetch.
+    /// Returns the address of the column byte at `offset`, for prefetching.
     #[inline]
     pub(super) fn body_address(&self, offset: usize) -> *const u8 {
         self.columns.address().wrapping_add(offset)
@@ -166,7 +170,7 @@ impl Leaf {
     }
 
     #[inline]
-    fn prints(&self) -> &[u8] {
+    fn fingerprints(&self) -> &[u8] {
         &self.columns[8 * self.len()..9 * self.len()]
     }
 
@@ -175,45 +179,46 @@ impl Leaf {
         &self.columns[9 * self.len()..10 * self.len()]
     }
 
-    /// The score of an entry.
+    /// Returns the score of the entry at index `at`.
     #[inline]
     pub(super) fn score(&self, at: usize) -> f64 {
         f64::from_le_bytes(self.scores()[at])
     }
 
-    /// Replaces the score of an entry, whose place stays the same.
+    /// Overwrites the score of the entry at index `at`. The new score must preserve the entry
+    /// order.
     pub(super) fn set_score(&mut self, at: usize, score: f64) {
         self.columns.make_mut()[8 * at..8 * at + 8].copy_from_slice(&score.to_le_bytes());
     }
 
-    /// Bytes in the columns of a member with this length.
+    /// Returns the number of inline bytes of a member with this length byte.
     #[inline]
     fn stride(length: u8) -> usize {
         if length == LONG { 0 } else { usize::from(length) }
     }
 
-    /// Bytes in the leaf of an entry with this length.
+    /// Returns the size in bytes of an entry with this length byte.
     #[inline]
     fn entry_size(length: u8) -> usize {
         COLUMNS + if length == LONG { LONG_BYTES } else { usize::from(length) }
     }
 
-    /// Bytes in the columns of a member.
+    /// Returns the number of inline bytes of the member at index `at`.
     #[inline]
     pub(super) fn stride_at(&self, at: usize) -> usize {
         Leaf::stride(self.lengths()[at])
     }
 
-    /// Where the member of an entry begins.
+    /// Returns the byte offset of the member at index `at`.
     #[inline]
     pub(super) fn offset(&self, at: usize) -> usize {
         let before = self.lengths()[..at].iter();
-        // In 32 bits, which the compiler makes vector instructions of.
+        // Sum in 32 bits so that the compiler vectorises the loop.
         let sum: u32 = before.map(|&length| Leaf::stride(length) as u32).sum();
         COLUMNS * self.len() + sum as usize
     }
 
-    /// How many members before an entry are stored apart.
+    /// Returns the number of out-of-line members before index `at`.
     #[inline]
     fn longs_before(&self, at: usize) -> usize {
         if self.longs.is_empty() {
@@ -222,7 +227,7 @@ impl Leaf {
         self.lengths()[..at].iter().filter(|&&length| length == LONG).count()
     }
 
-    /// The member of an entry that begins at `offset`.
+    /// Returns the member at index `at`, given its precomputed byte `offset`.
     #[inline]
     pub(super) fn member_from(&self, at: usize, offset: usize) -> &[u8] {
         match self.lengths()[at] {
@@ -231,19 +236,19 @@ impl Leaf {
         }
     }
 
-    /// The member of an entry.
+    /// Returns the member at index `at`.
     #[inline]
     pub(super) fn member(&self, at: usize) -> &[u8] {
         self.member_from(at, self.offset(at))
     }
 
-    /// An entry.
+    /// Returns the entry at index `at`.
     #[inline]
     pub(super) fn entry(&self, at: usize) -> ScoredMember<'_> {
         ScoredMember { member: self.member(at), score: self.score(at) }
     }
 
-    /// Some entries.
+    /// Returns the entries in the index range `range`.
     pub(super) fn entries(&self, range: Range<usize>) -> impl Iterator<Item = ScoredMember<'_>> {
         let mut offset = self.offset(range.start);
         range.map(move |at| {
@@ -253,29 +258,31 @@ impl Leaf {
         })
     }
 
-    /// The first entry from `from` on whose print has these bits under the mask.
+    /// Returns the first index at or after `from` whose fingerprint matches the given one in the
+    /// bits selected by `mask`.
     #[inline]
-    fn next_print(&self, from: usize, print: u8, mask: u8) -> Option<usize> {
-        /// Prints compared at a time.
+    fn next_fingerprint_match(&self, from: usize, fingerprint: u8, mask: u8) -> Option<usize> {
+        /// The number of fingerprints compared per step.
         const LANES: usize = 32;
-        let prints = &self.prints()[from..];
+        let prints = &self.fingerprints()[from..];
         let (blocks, rest) = prints.as_chunks::<LANES>();
         for (block, prints) in blocks.iter().enumerate() {
-            let hit = prints.iter().fold(false, |hit, &other| hit | ((other ^ print) & mask == 0));
+            let hit =
+                prints.iter().fold(false, |hit, &other| hit | ((other ^ fingerprint) & mask == 0));
             if hit {
-                let at = prints.iter().position(|&other| (other ^ print) & mask == 0)?;
+                let at = prints.iter().position(|&other| (other ^ fingerprint) & mask == 0)?;
                 return Some(from + block * LANES + at);
             }
         }
-        let at = rest.iter().position(|&other| (other ^ print) & mask == 0)?;
+        let at = rest.iter().position(|&other| (other ^ fingerprint) & mask == 0)?;
         Some(from + blocks.len() * LANES + at)
     }
 
-    /// Where a member is.
+    /// Returns the index of `member`.
     #[inline]
-    pub(super) fn find(&self, member: &[u8], print: u8) -> Option<usize> {
+    pub(super) fn find(&self, member: &[u8], fingerprint: u8) -> Option<usize> {
         let mut from = 0;
-        while let Some(at) = self.next_print(from, print, u8::MAX) {
+        while let Some(at) = self.next_fingerprint_match(from, fingerprint, u8::MAX) {
             if self.member(at) == member {
                 return Some(at);
             }
@@ -284,19 +291,26 @@ impl Leaf {
         None
     }
 
-    /// Visits the places of the entries whose print has these bits under the mask.
-    pub(super) fn each_print(&self, print: u8, mask: u8, mut visit: impl FnMut(usize)) {
+    /// Visits the index of each entry whose fingerprint matches the given one in the bits selected
+    /// by `mask`.
+    pub(super) fn each_fingerprint_match(
+        &self,
+        fingerprint: u8,
+        mask: u8,
+        mut visit: impl FnMut(usize),
+    ) {
         let mut from = 0;
-        while let Some(at) = self.next_print(from, print, mask) {
+        while let Some(at) = self.next_fingerprint_match(from, fingerprint, mask) {
             visit(at);
             from = at + 1;
         }
     }
 
-    /// How many entries are before the cut.
-    pub(super) fn cut(&self, cut: &Cut<'_>) -> usize {
+    /// Returns the number of entries before the boundary `count_before`.
+    pub(super) fn count_before(&self, cut: &OrderBoundary<'_>) -> usize {
         let scores = self.scores();
-        // All misses at once, rather than those of the search one by one.
+        // Prefetch all scores, so that the binary search does not incur its cache misses one by
+        // one.
         for line in scores.chunks(64 / size_of::<f64>()) {
             prefetch(line.as_ptr().cast());
         }
@@ -329,28 +343,28 @@ impl Leaf {
         low
     }
 
-    /// The room for so many bytes in an allocation of the allocator's sizes.
-    fn room_for(len: usize) -> usize {
+    /// Rounds `len` bytes up to a capacity that exactly fills an allocator size class.
+    fn capacity_for(len: usize) -> usize {
         class(OWNERS_BYTES + len) - OWNERS_BYTES
     }
 
-    /// Makes the allocation fit `len` bytes to come.
+    /// Grows the allocation to at least `len` bytes in total.
     fn reserve(&mut self, len: usize) {
         if len > self.columns.len() {
-            self.columns.resize(Leaf::room_for(len));
+            self.columns.resize(Leaf::capacity_for(len));
         }
     }
 
-    /// Gives memory back when much is unused.
+    /// Shrinks the allocation if much of it is unused.
     fn shrink(&mut self) {
         let used = self.used();
-        if Leaf::room_for(used + used / 8) < self.columns.len() {
-            self.columns.resize(if used == 0 { 0 } else { Leaf::room_for(used) });
+        if Leaf::capacity_for(used + used / 8) < self.columns.len() {
+            self.columns.resize(if used == 0 { 0 } else { Leaf::capacity_for(used) });
         }
     }
 
-    /// Puts an entry at a place.
-    pub(super) fn insert(&mut self, at: usize, entry: ScoredMember<'_>, print: u8) {
+    /// Inserts an entry at index `at`.
+    pub(super) fn insert(&mut self, at: usize, entry: ScoredMember<'_>, fingerprint: u8) {
         let ScoredMember { member, score } = entry;
         let (length, body) = if member.len() <= INLINE_MAX {
             (member.len() as u8, member)
@@ -365,28 +379,28 @@ impl Leaf {
         let (len, used, offset) = (self.len(), self.used(), self.offset(at));
         self.reserve(used + COLUMNS + body.len());
         let columns = self.columns.make_mut();
-        // From the end, so that nothing is overwritten before it is moved.
+        // Shift the last column first, so that no data is overwritten before it is moved.
         columns.copy_within(offset..used, offset + COLUMNS + body.len());
         columns.copy_within(9 * len + at..offset, 9 * len + at + COLUMNS);
         columns.copy_within(8 * len + at..9 * len + at, 8 * len + at + 9);
         columns.copy_within(8 * at..8 * len + at, 8 * at + 8);
         columns[8 * at..8 * at + 8].copy_from_slice(&score.to_le_bytes());
-        columns[8 * (len + 1) + at] = print;
+        columns[8 * (len + 1) + at] = fingerprint;
         columns[9 * (len + 1) + at] = length;
         columns[offset + COLUMNS..offset + COLUMNS + body.len()].copy_from_slice(body);
         self.used += (COLUMNS + body.len()) as u16;
         self.len += 1;
-        self.run = if self.goes_on(at) { self.run.saturating_add(1) } else { 0 };
+        self.run = if self.is_adjacent_insert(at) { self.run.saturating_add(1) } else { 0 };
         self.latest = at as u16;
     }
 
-    /// Takes some entries out.
+    /// Removes the entries in `range` and releases excess capacity.
     pub(super) fn remove(&mut self, range: Range<usize>) {
         self.cut_out(range);
         self.shrink();
     }
 
-    /// Takes the bytes of some entries out.
+    /// Removes the entries in `range` without shrinking the column allocation.
     fn cut_out(&mut self, range: Range<usize>) {
         let (len, start, end) = (self.len(), range.start, range.end);
         let (first, last) = (self.longs_before(start), self.longs_before(end));
@@ -397,7 +411,8 @@ impl Leaf {
             self.longs.resize(left);
         }
         let (body_start, body_end) = (self.offset(start), self.offset(end));
-        // The four gaps, one in each column; what lies between them moves down.
+        // The removal leaves one gap in each of the four columns. Shift the data between the gaps
+        // down.
         let gaps = [
             8 * start..8 * end,
             8 * len + start..8 * len + end,
@@ -416,27 +431,31 @@ impl Leaf {
         self.len -= range.len() as u16;
     }
 
-    /// Whether an entry at a place would be a neighbour of the last one put here.
+    /// Returns whether an insert at index `at` would be adjacent to the most recent insert.
     #[inline]
-    fn goes_on(&self, at: usize) -> bool {
+    fn is_adjacent_insert(&self, at: usize) -> bool {
         at == usize::from(self.latest) || at == usize::from(self.latest) + 1
     }
 
-    /// Whether entries come in order, and one at a place would go on from them.
+    /// Returns whether recent inserts were sequential and an insert at index `insert_at` would
+    /// continue the sequence.
     #[inline]
-    pub(super) fn in_order(&self, coming: usize) -> bool {
-        self.run >= RUN && self.goes_on(coming)
+    pub(super) fn is_sequential_insert(&self, insert_at: usize) -> bool {
+        self.run >= SEQUENTIAL_RUN_MIN && self.is_adjacent_insert(insert_at)
     }
 
-    /// What more the columns have room for.
+    /// Returns the free space in the column allocation in bytes.
     #[inline]
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn free_bytes(&self) -> usize {
         self.columns.len() - self.used()
     }
 
-    /// How many entries, from the start or from the end, take half of `room` or a little more, but
-    /// no more than all of it; and their bytes. One at least is left.
-    pub(super) fn share(&self, from_end: bool, room: usize) -> (usize, usize) {
+    /// Chooses entries from the start or end of the leaf to move to a neighbour with `free_bytes` free
+    /// bytes. Returns their count and size in bytes.
+    ///
+    /// The entries fill about half of `free_bytes` and never exceed it. At least one entry stays in this
+    /// leaf.
+    pub(super) fn entries_to_move(&self, from_end: bool, room: usize) -> (usize, usize) {
         let (mut count, mut bytes) = (0, 0);
         while 2 * bytes < room && count + 1 < self.len() {
             let at = if from_end { self.len() - 1 - count } else { count };
@@ -449,15 +468,16 @@ impl Leaf {
         (count, bytes)
     }
 
-    /// Where to split the leaf for an entry that would be put at a place: there, if entries come in
-    /// order, upwards or downwards; else near the middle by bytes.
+    /// Returns the index at which to split the leaf before an insert at index `insert_at`. For
+    /// sequential inserts, ascending or descending, this is the insertion point. Otherwise it is
+    /// near the middle by size.
     ///
-    /// A set that is filled in order has full leaves then, and so has one with many members of each
-    /// score that come in order. One part may be without entries; the middle leaves some on both
-    /// sides, if there are two.
-    pub(super) fn split_at(&self, coming: usize) -> usize {
-        if self.len() == 1 || self.in_order(coming) {
-            return coming;
+    /// This produces full leaves when a set is filled in order, or when many members of each score
+    /// arrive in order. A split at the insertion point may leave one side empty. A split in the
+    /// middle leaves entries on both sides.
+    pub(super) fn split_point(&self, insert_at: usize) -> usize {
+        if self.len() == 1 || self.is_sequential_insert(insert_at) {
+            return insert_at;
         }
         let mut bytes = 0;
         for (at, &length) in self.lengths().iter().enumerate() {
@@ -469,13 +489,13 @@ impl Leaf {
         0
     }
 
-    /// Splits the entries from a place on off. The links are not touched.
+    /// Moves the entries from index `at` onwards to a new leaf. Does not update sibling links.
     pub(super) fn split_off(&mut self, at: usize) -> Leaf {
         let (len, body) = (self.len(), self.offset(at)..self.used());
         let mut right = Leaf { len: (len - at) as u16, ..Leaf::default() };
         right.fill([
             &self.columns[8 * at..8 * len],
-            &self.prints()[at..],
+            &self.fingerprints()[at..],
             &self.lengths()[at..],
             &self.columns[body],
         ]);
@@ -485,7 +505,7 @@ impl Leaf {
         right
     }
 
-    /// Appends the entries of another leaf, which is to be forgotten.
+    /// Appends a copy of the entries of `other`, which the caller then discards.
     pub(super) fn append(&mut self, other: &Leaf) {
         let (left, right) = (self.len(), other.len());
         let len = self.len + other.len;
@@ -493,8 +513,8 @@ impl Leaf {
         both.fill([
             &self.columns[..8 * left],
             &other.columns[..8 * right],
-            self.prints(),
-            other.prints(),
+            self.fingerprints(),
+            other.fingerprints(),
             self.lengths(),
             other.lengths(),
             &self.columns[COLUMNS * left..self.used()],
@@ -504,10 +524,10 @@ impl Leaf {
         *self = both;
     }
 
-    /// Makes columns of their parts.
+    /// Allocates the columns as the concatenation of `parts`.
     fn fill<const PARTS: usize>(&mut self, parts: [&[u8]; PARTS]) {
         let used = parts.iter().map(|part| part.len()).sum();
-        self.columns = SharedSlice::filled(if used == 0 { 0 } else { Leaf::room_for(used) }, 0);
+        self.columns = SharedSlice::filled(if used == 0 { 0 } else { Leaf::capacity_for(used) }, 0);
         let mut rest = self.columns.make_mut();
         for part in parts {
             let (into, behind) = rest.split_at_mut(part.len());
@@ -517,12 +537,12 @@ impl Leaf {
         self.used = used as u16;
     }
 
-    /// Asserts what must hold of the leaf by itself.
+    /// Asserts the invariants that are local to the leaf.
     #[cfg(test)]
-    pub(super) fn check(&self, print: impl Fn(&[u8]) -> u8) {
+    pub(super) fn check(&self, fingerprint: impl Fn(&[u8]) -> u8) {
         assert_eq!(self.offset(self.len()), self.used());
         for at in 0..self.len() {
-            assert_eq!(self.prints()[at], print(self.member(at)));
+            assert_eq!(self.fingerprints()[at], fingerprint(self.member(at)));
             assert_eq!(self.lengths()[at] == LONG, self.member(at).len() > INLINE_MAX);
         }
         for at in 1..self.len() {

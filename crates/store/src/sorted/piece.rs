@@ -1,14 +1,14 @@
-//! Entries as bytes, for pieces of a sorted set that leave it.
+//! The encoding of entries in the serialised pieces of a sorted set.
 
 use super::leaf::ScoredMember;
 use crate::item::VALUE_BYTES_MAX;
 
-/// Bits of a length in each byte.
+/// The number of payload bits in each byte of a varint length.
 const BITS: u32 = 7;
-/// Set where more bytes of the length follow.
+/// The varint continuation bit.
 const MORE: u8 = 1 << BITS;
 
-/// The most bytes of an entry besides its member.
+/// The maximum encoded size in bytes of an entry, excluding its member.
 pub(super) const HEAD_MAX: usize =
     size_of::<f64>() + VALUE_BYTES_MAX.ilog2().div_ceil(BITS) as usize;
 
@@ -24,7 +24,8 @@ pub(super) fn put(entry: ScoredMember<'_>, out: &mut Vec<u8>) {
     out.extend_from_slice(entry.member);
 }
 
-/// Takes the first entry off; `None` when there is none that [`put`] would have written.
+/// Decodes and consumes the first entry. Returns `None` if [`put`] could not have written the
+/// bytes.
 pub(super) fn get<'a>(piece: &mut &'a [u8]) -> Option<ScoredMember<'a>> {
     let (score, mut rest) = piece.split_first_chunk()?;
     let score = f64::from_le_bytes(*score);
@@ -34,7 +35,7 @@ pub(super) fn get<'a>(piece: &mut &'a [u8]) -> Option<ScoredMember<'a>> {
         rest = behind;
         len |= usize::from(byte & !MORE) << shift;
         if byte & MORE == 0 {
-            // A zero at the end says nothing that a shorter length would not.
+            // A trailing zero byte makes the varint non-canonical.
             if byte == 0 && shift > 0 {
                 return None;
             }

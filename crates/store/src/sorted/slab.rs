@@ -1,24 +1,25 @@
-//! Rows that never move: a vector in chunks, and a slab of numbered places on top of it.
+//! A chunked copy-on-write vector, and a slab allocator built on it.
 //!
-//! A plain vector of a few million rows is copied as a whole when it grows. This one adds a chunk.
-//! Clones share the chunks and the list of them: a clone costs nothing to speak of, and the first
-//! change afterwards copies the list and a chunk, a few hundred pointers each.
+//! A plain vector with millions of rows copies them all when it grows. This vector adds a chunk
+//! instead. Clones share the chunks and the chunk list, so cloning is nearly free. The first write
+//! after a clone copies the list and one chunk, each a few hundred pointers long.
 
 use crate::shared::SharedSlice;
 use std::ops::{Index, IndexMut};
 
-/// Chunks that the list of them has room for at first.
+/// The initial capacity of the chunk list.
 const CHUNKS_MIN: usize = 4;
-/// Rows that the first chunk has room for at first.
+/// The initial capacity of the first chunk, in rows.
 const ROWS_MIN: usize = 4;
 
-/// A vector whose growth copies at most one chunk of `CHUNK` rows, and the list of chunks.
+/// A vector stored in chunks of `CHUNK` rows. Growing it copies at most one chunk and the chunk
+/// list.
 #[derive(Clone)]
 pub(super) struct Rows<T, const CHUNK: usize> {
-    /// Those in use, all but the last one full; then empty ones.
+    /// The chunks in use, all full except the last, followed by empty chunks.
     chunks: SharedSlice<SharedSlice<T>>,
     len: usize,
-    /// What the chunks have allocated.
+    /// The total allocation size of the chunks in bytes.
     heap: usize,
 }
 
@@ -34,7 +35,7 @@ impl<T: Clone + Default, const CHUNK: usize> Rows<T, CHUNK> {
         self.len
     }
 
-    /// The memory held, what rows own elsewhere not included.
+    /// Returns the memory usage in bytes, excluding allocations owned by the rows.
     #[inline]
     pub(super) fn bytes(&self) -> usize {
         self.heap + self.chunks.heap()
@@ -48,7 +49,7 @@ impl<T: Clone + Default, const CHUNK: usize> Rows<T, CHUNK> {
         let rows = &mut self.chunks.make_mut()[chunk];
         if at == rows.len() {
             self.heap -= rows.heap();
-            // The first chunk grows by itself: most sets are small.
+            // Only the first chunk grows gradually, because most sets are small.
             rows.resize(if chunk == 0 {
                 (2 * at).clamp(ROWS_MIN.min(CHUNK), CHUNK)
             } else {
@@ -70,26 +71,26 @@ impl<T: Clone + Default, const CHUNK: usize> Rows<T, CHUNK> {
         Some(row)
     }
 
-    /// Frees a chunk without rows in use, the last.
+    /// Frees the last chunk, which must have no rows in use.
     fn drop_chunk(&mut self, chunk: usize) {
         let rows = std::mem::take(&mut self.chunks.make_mut()[chunk]);
         self.heap -= rows.heap();
-        // The list of chunks follows when it is mostly empty.
+        // Shrink the chunk list when it is mostly empty.
         if chunk * 4 < self.chunks.len() {
             self.chunks.resize(chunk * 2);
         }
     }
 
-    /// Takes a row out, and puts the last one in its place.
+    /// Removes and returns the row at `at`, replacing it with the last row.
     pub(super) fn swap_remove(&mut self, at: usize) -> Option<T> {
         let last = self.pop()?;
         if at == self.len { Some(last) } else { Some(std::mem::replace(&mut self[at], last)) }
     }
 
-    /// Gives up the last row, or all rows of the last chunk if that has other owners, which costs
-    /// no more; shows them to `visit` before. `false` when there is none. For rows that are given up
-    /// bit by bit.
-    pub(super) fn give_up(&mut self, visit: impl FnMut(&T)) -> bool {
+    /// Performs one step of lazy freeing: drops the last row, or the entire last chunk if it is
+    /// shared, which costs no more. Calls `visit` on each row before dropping it. Returns `false`
+    /// if the vector was already empty.
+    pub(super) fn free_step(&mut self, visit: impl FnMut(&T)) -> bool {
         let Some(last) = self.len.checked_sub(1) else { return false };
         let (chunk, at) = (last / CHUNK, last % CHUNK);
         if self.chunks[chunk].is_sole() {
@@ -124,10 +125,10 @@ impl<T: Clone, const CHUNK: usize> IndexMut<usize> for Rows<T, CHUNK> {
     }
 }
 
-/// Free numbers of a chunk.
+/// The number of ids per chunk of the free list.
 const FREE_CHUNK: usize = 1024;
 
-/// Rows with numbers that are given again after their row was removed.
+/// A collection of rows addressed by numeric id. The id of a removed row can be reused.
 #[derive(Clone)]
 pub(super) struct Slab<T, const CHUNK: usize> {
     rows: Rows<T, CHUNK>,
@@ -141,25 +142,25 @@ impl<T, const CHUNK: usize> Default for Slab<T, CHUNK> {
 }
 
 impl<T: Clone + Default, const CHUNK: usize> Slab<T, CHUNK> {
-    /// The memory held, what rows own elsewhere not included.
+    /// Returns the memory usage in bytes, excluding allocations owned by the rows.
     #[inline]
     pub(super) fn bytes(&self) -> usize {
         self.rows.bytes() + self.free.bytes()
     }
 
-    /// Stores a row and returns its number.
+    /// Stores a row and returns its id.
     pub(super) fn insert(&mut self, row: T) -> u32 {
         if let Some(number) = self.free.pop() {
             self[number] = row;
             return number;
         }
-        // 2^32 rows of this module take more memory than a machine has.
+        // Memory runs out long before a slab reaches 2^32 rows.
         assert!(self.rows.len() < u32::MAX as usize, "a slab has no more numbers");
         self.rows.push(row);
         (self.rows.len() - 1) as u32
     }
 
-    /// Takes the row of a number out. The number may be given again.
+    /// Removes and returns the row with id `number`. The id may be reused.
     pub(super) fn remove(&mut self, number: u32) -> T {
         let row = std::mem::take(&mut self[number]);
         if number as usize + 1 == self.rows.len() {
@@ -173,13 +174,13 @@ impl<T: Clone + Default, const CHUNK: usize> Slab<T, CHUNK> {
         row
     }
 
-    /// Gives up the last place, as [`Rows::give_up`] does. Numbers mean nothing afterwards.
-    pub(super) fn give_up(&mut self, visit: impl FnMut(&T)) -> bool {
+    /// Performs one step of lazy freeing, like [`Rows::free_step`]. Invalidates all ids.
+    pub(super) fn free_step(&mut self, visit: impl FnMut(&T)) -> bool {
         self.free = Rows::default();
-        self.rows.give_up(visit)
+        self.rows.free_step(visit)
     }
 
-    /// How many numbers are in use.
+    /// Returns the number of ids in use.
     #[cfg(test)]
     pub(super) fn used(&self) -> usize {
         self.rows.len() - self.free.len()

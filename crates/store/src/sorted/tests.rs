@@ -1,17 +1,17 @@
-//! Sorted sets beside a model, with nodes so small that everything splits and merges.
+//! Tests of sorted sets against a model, with nodes small enough to split and merge often.
 
 use super::*;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
-// With less than 8 children no node is small enough to be merged.
+// With a fanout below 8, no inner node is ever small enough to merge.
 const SMALL: TreeShape = TreeShape { leaf_bytes: 96, fanout: 8, cells_split: 24 };
 
 fn small() -> SortedSet {
     SortedSet::with_shape(KeyHasher::new(7), SMALL)
 }
 
-/// Members with scores, in no other form.
+/// The reference model: a plain map from member to score.
 #[derive(Clone, Default)]
 struct Model {
     scores: BTreeMap<Vec<u8>, f64>,
@@ -45,8 +45,8 @@ fn exact(entries: &[(Vec<u8>, f64)]) -> Vec<(Vec<u8>, u64)> {
     entries.iter().map(|(member, score)| (member.clone(), score.to_bits())).collect()
 }
 
-/// Asserts that the set is the model, whatever way one looks.
-fn same(set: &SortedSet, model: &Model) {
+/// Asserts that the set is valid and matches the model.
+fn assert_matches_model(set: &SortedSet, model: &Model) {
     set.check();
     let order = model.order();
     assert_eq!(set.len(), order.len());
@@ -59,13 +59,13 @@ enum Operation {
     Many(u16, u8, f64),
     Remove(Vec<u8>),
     RemoveAt(u16),
-    Look(Vec<u8>),
+    Lookup(Vec<u8>),
     ByScore(Bound<f64>, Bound<f64>, u8, u8),
     ByMember(Bound<Vec<u8>>, Bound<Vec<u8>>),
     PopMin,
     PopMax,
     RemoveRanks(u16, u16, u8),
-    Level,
+    EqualiseScores,
     Scan(u8),
 }
 
@@ -101,7 +101,7 @@ fn operation() -> impl Strategy<Value = Operation> {
         3 => (0..400u16, 0..60u8, score()).prop_map(|(m, n, s)| Operation::Many(m, n, s)),
         3 => member().prop_map(Operation::Remove),
         4 => any::<u16>().prop_map(Operation::RemoveAt),
-        4 => member().prop_map(Operation::Look),
+        4 => member().prop_map(Operation::Lookup),
         4 => (bound(score()), bound(score()), 0..9u8, 0..9u8)
             .prop_map(|(a, b, o, l)| Operation::ByScore(a, b, o, l)),
         3 => (bound(member()), bound(member())).prop_map(|(a, b)| Operation::ByMember(a, b)),
@@ -109,7 +109,7 @@ fn operation() -> impl Strategy<Value = Operation> {
         1 => Just(Operation::PopMax),
         2 => (any::<u16>(), 0..300u16, 0..120u8)
             .prop_map(|(a, n, m)| Operation::RemoveRanks(a, n, m)),
-        1 => Just(Operation::Level),
+        1 => Just(Operation::EqualiseScores),
         2 => (1..20u8).prop_map(Operation::Scan),
     ]
 }
@@ -137,7 +137,7 @@ fn apply(set: &mut SortedSet, model: &mut Model, operation: Operation) {
             assert_eq!(bits(set.remove(member)), bits(Some(*score)));
             model.scores.remove(member);
         }
-        Operation::Look(member) => {
+        Operation::Lookup(member) => {
             let order = model.order();
             let rank = order.iter().position(|(other, _)| *other == member);
             assert_eq!(bits(set.score(&member)), bits(model.scores.get(&member).copied()));
@@ -186,7 +186,7 @@ fn apply(set: &mut SortedSet, model: &mut Model, operation: Operation) {
                 range().rev().skip(offset).take(limit).map(owned).collect::<Vec<_>>(),
                 page(&backward)
             );
-            // From both ends by turns.
+            // Alternate between the two ends.
             let (mut range, mut left) = (range(), &within[..]);
             while let Some((first, rest)) = left.split_first() {
                 assert_eq!(range.len(), left.len());
@@ -251,8 +251,8 @@ fn apply(set: &mut SortedSet, model: &mut Model, operation: Operation) {
                 model.scores.remove(&member);
             }
         }
-        Operation::Level => {
-            // All scores the same, for ranges by member.
+        Operation::EqualiseScores => {
+            // Make all scores equal, so that lexicographic ranges are well defined.
             for (member, score) in model.order() {
                 let _ = (set.insert(&member, 5.0), model.insert(&member, 5.0), score);
             }
@@ -270,7 +270,7 @@ fn apply(set: &mut SortedSet, model: &mut Model, operation: Operation) {
             found.sort_unstable();
             let mut wanted = exact(&model.order());
             wanted.sort_unstable();
-            // Without changes between calls none is visited twice.
+            // If the set does not change between calls, no entry is visited twice.
             assert_eq!(found, wanted);
         }
     }
@@ -280,21 +280,21 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_set_is_its_model(operations in proptest::collection::vec(operation(), 1..120)) {
+    fn set_matches_model(operations in proptest::collection::vec(operation(), 1..120)) {
         let (mut set, mut model) = (small(), Model::default());
         let mut clones = Vec::new();
         for operation in operations {
             clones.push((set.clone(), model.clone()));
             apply(&mut set, &mut model, operation);
-            same(&set, &model);
+            assert_matches_model(&set, &model);
         }
         for (clone, model) in &clones {
-            same(clone, model);
+            assert_matches_model(clone, model);
         }
     }
 
     #[test]
-    fn clones_change_apart(
+    fn clones_are_isolated(
         steps in proptest::collection::vec((any::<u8>(), any::<u8>(), operation()), 1..120),
     ) {
         let mut sets = vec![(small(), Model::default())];
@@ -311,12 +311,12 @@ proptest! {
             apply(set, model, operation);
         }
         for (set, model) in &sets {
-            same(set, model);
+            assert_matches_model(set, model);
         }
     }
 
     #[test]
-    fn a_set_is_made_of_its_pieces(
+    fn pieces_round_trip(
         operations in proptest::collection::vec(operation(), 1..60),
         budgets in proptest::collection::vec(0..2000usize, 1..20),
     ) {
@@ -334,11 +334,11 @@ proptest! {
             prop_assert!(piece.len() > 6 || set.is_empty());
             copy.take(&piece[6..]).unwrap();
         }
-        same(&copy, &model);
+        assert_matches_model(&copy, &model);
     }
 
     #[test]
-    fn a_damaged_piece_is_refused_or_another_piece(
+    fn corrupt_piece_is_rejected_or_round_trips(
         entries in proptest::collection::vec((member(), score()), 1..20),
         damage in proptest::collection::vec((any::<usize>(), any::<u8>()), 1..4),
         cut in any::<usize>(),
@@ -364,7 +364,7 @@ proptest! {
     }
 
     #[test]
-    fn a_scan_meets_all_that_is_there_throughout(
+    fn scan_visits_members_present_throughout(
         size in 0..600u16,
         changes in proptest::collection::vec((0..4u8, 0..900u16, 0..80u16), 0..200),
         budget in 1..12usize,
@@ -395,7 +395,7 @@ proptest! {
                         set.remove(&name(n));
                         throughout.remove(&n);
                     }
-                    // Moves through the order, or comes and may leave again.
+                    // Change existing scores, or add and remove transient members.
                     1 => drop(set.insert(&name(n), -f64::from(n))),
                     2 => drop(set.insert(&name(n + 1000), f64::from(n))),
                     _ => drop(set.remove(&name(n + 1000))),
@@ -408,12 +408,13 @@ proptest! {
 }
 
 #[test]
-fn a_scan_goes_on_where_segments_were_split_or_merged() {
+fn scan_resumes_after_segments_split_or_merge() {
     let name = |n: usize| format!("m{n}").into_bytes();
     for (few, many) in [(30, 600), (60, 400), (200, 2000)] {
         for stop in 0..80 {
             for grows in [false, true] {
-                // Those that stay throughout are few; the others come or go when the scan stops.
+                // A few members stay throughout. The rest are added or removed while the scan is
+                // paused.
                 let mut set = small();
                 let stays = |n: usize| n % (many / few) == stop % 7;
                 for n in (0..many).filter(|&n| stays(n) || !grows) {
@@ -458,7 +459,7 @@ fn minus_zero_is_stored_as_zero() {
 }
 
 #[test]
-fn an_empty_set_answers() {
+fn empty_set_supports_all_operations() {
     let mut set = small();
     assert_eq!((set.len(), set.iter().count(), set.select(0)), (0, 0, None));
     assert_eq!((set.pop_min(), set.pop_max(), set.remove(b"m")), (None, None, None));
@@ -472,7 +473,7 @@ fn an_empty_set_answers() {
 }
 
 #[test]
-fn any_number_is_a_cursor() {
+fn scan_accepts_any_cursor() {
     let mut set = small();
     for n in 0..500 {
         set.insert(format!("m{n}").as_bytes(), 1.0);
@@ -499,7 +500,7 @@ fn a_set_filled_in_order_has_full_leaves() {
 }
 
 #[test]
-fn a_set_that_shrank_gives_memory_back() {
+fn removals_release_memory() {
     let mut set = SortedSet::new(KeyHasher::new(7));
     for n in 0..200_000u32 {
         set.insert(&n.wrapping_mul(0x9e37_79b1).to_le_bytes(), f64::from(n % 1000));
@@ -515,7 +516,7 @@ fn a_set_that_shrank_gives_memory_back() {
 }
 
 #[test]
-fn a_scan_ends_while_segments_split_and_merge() {
+fn scan_terminates_while_segments_split_and_merge() {
     let mut set = small();
     let name = |n: usize| format!("m{n}").into_bytes();
     (0..20).for_each(|n| assert_eq!(set.insert(&name(n), 1.0), None));
@@ -536,7 +537,7 @@ fn a_scan_ends_while_segments_split_and_merge() {
 }
 
 #[test]
-fn a_piece_that_was_never_made_is_refused() {
+fn invalid_pieces_are_rejected() {
     let piece = |score: f64, rest: &[u8]| [&score.to_le_bytes()[..], rest].concat();
     let take = |piece: &[u8]| small().take(piece);
     assert_eq!(take(&piece(1.0, b"\x01a")), Ok(()));
@@ -570,7 +571,7 @@ fn a_set_is_freed_in_steps() {
         let (mut last, mut calls) = (set.bytes(), 0);
         while set.shrink() {
             assert!(set.bytes() <= last);
-            assert!(shared || last - set.bytes() < FREED * 1100);
+            assert!(shared || last - set.bytes() < FREE_BATCH * 1100);
             last = set.bytes();
             calls += 1;
         }
@@ -585,7 +586,7 @@ fn a_set_is_freed_in_steps() {
 
 #[test]
 fn leaf_numbers_take_bits_from_tags() {
-    // Few leaves and few bits: many cells are equal.
+    // Few leaves and short tags produce many equal cells.
     for leaf_bytes in [96, 4096] {
         let shape = TreeShape { leaf_bytes, ..SMALL };
         let mut set = SortedSet::with_shape(KeyHasher::new(7), shape);
@@ -593,14 +594,14 @@ fn leaf_numbers_take_bits_from_tags() {
             set.insert(format!("m{n}").as_bytes(), f64::from(n % 100));
         }
         set.index.narrow_tags(if leaf_bytes == 96 { 8 } else { 4 });
-        same_after_narrowing(&set);
+        assert_valid_after_narrowing(&set);
         for n in 0..4000 {
             set.insert(format!("m{n}").as_bytes(), f64::from(n % 77));
             if n % 3 == 0 {
                 set.remove(format!("m{}", n / 2).as_bytes());
             }
         }
-        same_after_narrowing(&set);
+        assert_valid_after_narrowing(&set);
     }
 }
 
@@ -622,7 +623,7 @@ fn entries_are_skipped_from_both_ends() {
     assert_eq!((entries.len(), number(entries.next_back())), (0, None));
 }
 
-fn same_after_narrowing(set: &SortedSet) {
+fn assert_valid_after_narrowing(set: &SortedSet) {
     set.check();
     let (mut found, mut cursor) = (0, 0);
     loop {

@@ -1,23 +1,24 @@
-//! The tree: entries in order, counted.
+//! A counted B+tree of sorted set entries.
 //!
-//! A B+tree whose inner nodes have, for each child, the number of entries below it. Leaves and nodes
-//! are limited by bytes and by children; those that have become small are merged with a neighbour
-//! under the same node if there is one with room, else they stay small.
+//! Inner nodes store the number of entries below each child. Leaves are limited by size in bytes,
+//! and inner nodes by child count. An underfull leaf or node merges with a sibling under the same
+//! parent if one has space, and otherwise stays underfull.
 //!
-//! Between two children lies a *separator*: a score and a prefix of a member, at most the least
-//! entry of the child behind it and greater than any before it. It is as short as can be (Bayer and
-//! Unterauer 1977): only between entries of one score it has bytes of a member at all. It need not
-//! be an entry that is there, so removing entries does not change separators.
+//! Adjacent children are divided by a *separator*: a score and a member prefix. It is greater than
+//! every entry on its left and at most the smallest entry on its right. Separators are as short as
+//! possible (Bayer and Unterauer 1977), so they include member bytes only between entries with
+//! equal scores. A separator need not match an existing entry, so removals do not have to update
+//! it.
 
 use super::TreeShape;
-use super::index::{Index, print};
-use super::leaf::{Cut, Leaf, NONE, ScoredMember, Tie};
+use super::index::{Index, fingerprint};
+use super::leaf::{Leaf, NONE, OrderBoundary, ScoredMember, Tie};
 use super::slab::Slab;
 use crate::shared::SharedSlice;
 use smallvec::SmallVec;
 use std::ops::Range;
 
-/// A way from the root to a leaf: nodes, and which child of each.
+/// A path from the root to a leaf: each inner node, with the index of the child taken.
 type Path = SmallVec<[TreeStep; 8]>;
 
 #[derive(Clone, Copy)]
@@ -26,30 +27,33 @@ pub(super) struct TreeStep {
     child: usize,
 }
 
-/// Where an entry lies; valid until the tree is changed.
+/// The position of an entry: a leaf id and an index in that leaf. Any change to the tree
+/// invalidates it.
 #[derive(Clone, Copy)]
-pub(super) struct Spot {
+pub(super) struct LeafPosition {
     pub(super) leaf: u32,
     pub(super) at: usize,
 }
 
-/// A leaf gives a neighbour no less than this part of what leaves may have, so that it seldom does.
-const SHARE_MIN: usize = 64;
+/// The divisor for the minimum redistribution size. A leaf moves at least `leaf_bytes / REDISTRIBUTE_DIVISOR`
+/// bytes to a sibling, which keeps redistribution infrequent.
+const REDISTRIBUTE_DIVISOR: usize = 64;
 
-/// Leaves that a change after a clone notes anew, and what it copies of inner nodes at each height.
-const LEAVES: usize = 256;
-const INNERS: usize = 4;
+/// The number of leaves per slab chunk; `INNERS` is the equivalent for inner nodes. The first write
+/// after a clone copies one chunk of leaf headers and one chunk of inner nodes per level.
+const LEAVES_PER_CHUNK: usize = 256;
+const INNERS_PER_CHUNK: usize = 4;
 
-/// Entries in order.
+/// A counted B+tree of entries, ordered by score and then by member.
 #[derive(Clone)]
 pub(super) struct Tree {
-    pub(super) leaves: Slab<Leaf, LEAVES>,
-    inners: Slab<Inner, INNERS>,
-    /// A leaf when the height is 0, else an inner node.
+    pub(super) leaves: Slab<Leaf, LEAVES_PER_CHUNK>,
+    inners: Slab<Inner, INNERS_PER_CHUNK>,
+    /// The id of the root: a leaf if the height is 0, otherwise an inner node.
     root: u32,
     height: u32,
     len: usize,
-    /// What leaves and inner nodes have allocated.
+    /// The total heap usage of the leaves and inner nodes in bytes.
     heap: usize,
     shape: TreeShape,
 }
@@ -67,17 +71,17 @@ impl Tree {
         self.len
     }
 
-    /// The memory held.
+    /// Returns the memory usage in bytes.
     #[inline]
     pub(super) fn bytes(&self) -> usize {
         self.leaves.bytes() + self.inners.bytes() + self.heap
     }
 
-    /// The leaf in which the cut lies, and how many entries are before that leaf.
+    /// Returns the leaf that covers the boundary `count_before`, and the number of entries before that leaf.
     ///
-    /// For an entry that is there it is the leaf that has it, and for one that is not it is the
-    /// leaf to put it in.
-    fn leaf_of(&self, cut: &Cut<'_>) -> (u32, usize) {
+    /// For an existing entry's boundary, this leaf contains the entry. For a new entry, it is the
+    /// leaf to insert into.
+    fn leaf_of(&self, cut: &OrderBoundary<'_>) -> (u32, usize) {
         let (mut node, mut before) = (self.root, 0);
         for _ in 0..self.height {
             let inner = &self.inners[node];
@@ -88,21 +92,21 @@ impl Tree {
         (node, before)
     }
 
-    /// How many entries are before the cut.
-    pub(super) fn rank(&self, cut: &Cut<'_>) -> usize {
+    /// Returns the number of entries before the boundary `count_before`.
+    pub(super) fn rank(&self, cut: &OrderBoundary<'_>) -> usize {
         let (leaf, before) = self.leaf_of(cut);
-        before + self.leaves[leaf].cut(cut)
+        before + self.leaves[leaf].count_before(cut)
     }
 
-    /// How many entries are before one that is there.
-    pub(super) fn rank_at(&self, spot: Spot, entry: &ScoredMember<'_>) -> usize {
-        let (leaf, before) = self.leaf_of(&Cut::at(entry.score, entry.member));
+    /// Returns the rank of an existing entry, given its position.
+    pub(super) fn rank_at(&self, spot: LeafPosition, entry: &ScoredMember<'_>) -> usize {
+        let (leaf, before) = self.leaf_of(&OrderBoundary::at(entry.score, entry.member));
         debug_assert_eq!(leaf, spot.leaf);
         before + spot.at
     }
 
-    /// The way to the leaf in which the cut lies.
-    fn path_to(&self, cut: &Cut<'_>) -> (Path, u32) {
+    /// Returns the path to the leaf that covers the boundary `count_before`, and that leaf's id.
+    fn path_to(&self, cut: &OrderBoundary<'_>) -> (Path, u32) {
         let (mut path, mut node) = (Path::new(), self.root);
         for _ in 0..self.height {
             let inner = &self.inners[node];
@@ -113,8 +117,9 @@ impl Tree {
         (path, node)
     }
 
-    /// The way to the entry before which there are `rank`, which is less than the length.
-    fn path_to_rank(&self, rank: usize) -> (Path, Spot) {
+    /// Returns the path to the entry at `rank`, and its position. `rank` must be less than the
+    /// length.
+    fn path_to_rank(&self, rank: usize) -> (Path, LeafPosition) {
         let (mut path, mut node, mut at) = (Path::new(), self.root, rank);
         for _ in 0..self.height {
             let inner = &self.inners[node];
@@ -126,28 +131,29 @@ impl Tree {
             path.push(TreeStep { node, child });
             node = inner.nodes[child];
         }
-        (path, Spot { leaf: node, at })
+        (path, LeafPosition { leaf: node, at })
     }
 
-    /// The entry before which there are `rank`.
-    pub(super) fn select(&self, rank: usize) -> Option<Spot> {
+    /// Returns the position of the entry at `rank`.
+    pub(super) fn select(&self, rank: usize) -> Option<LeafPosition> {
         (rank < self.len).then(|| self.path_to_rank(rank).1)
     }
 
-    /// The entry at a spot.
+    /// Returns the entry at `spot`.
     #[inline]
-    pub(super) fn entry(&self, spot: Spot) -> ScoredMember<'_> {
+    pub(super) fn entry(&self, spot: LeafPosition) -> ScoredMember<'_> {
         self.leaves[spot.leaf].entry(spot.at)
     }
 
-    /// Replaces the score of an entry if it stays between the same neighbours of its leaf; returns
-    /// whether it does.
-    pub(super) fn set_score(&mut self, spot: Spot, entry: ScoredMember<'_>) -> bool {
+    /// Updates an entry's score in place if its position would not change. Returns whether the
+    /// score was updated.
+    pub(super) fn set_score(&mut self, spot: LeafPosition, entry: ScoredMember<'_>) -> bool {
         let leaf = &self.leaves[spot.leaf];
         let stays =
             |other: usize, wanted: std::cmp::Ordering| leaf.entry(other).order(&entry) == wanted;
         let old = leaf.score(spot.at);
-        // At an edge of the leaf the separators limit it: there it may only move inwards.
+        // The first and last entries of a leaf may only move inwards, because moving outwards could
+        // cross a separator.
         let left = if spot.at == 0 {
             entry.score >= old
         } else {
@@ -164,15 +170,15 @@ impl Tree {
         left && right
     }
 
-    /// Puts an entry whose member is not there; returns its leaf.
+    /// Inserts an entry whose member is not yet present. Returns the id of its leaf.
     pub(super) fn insert(&mut self, entry: ScoredMember<'_>, hash: u64, index: &mut Index) -> u32 {
-        let cut = Cut::at(entry.score, entry.member);
+        let cut = OrderBoundary::at(entry.score, entry.member);
         let (mut path, mut leaf) = self.path_to(&cut);
-        if self.share(&path, leaf, &entry, index) {
+        if self.redistribute(&path, leaf, &entry, index) {
             (path, leaf) = self.path_to(&cut);
         }
-        // A part of a split leaf may be full still, but then the next split is at its end. An empty
-        // leaf has room.
+        // The target leaf may still be full after a split. Repeated splits end at a leaf's edge,
+        // which creates an empty leaf, and an empty leaf accepts any entry.
         while self.leaves[leaf].len() > 0
             && self.leaves[leaf].size() + Leaf::entry_bytes(entry.member) > self.shape.leaf_bytes
         {
@@ -183,42 +189,45 @@ impl Tree {
             self.inners[step.node].counts[step.child] += 1;
         }
         self.len += 1;
-        let at = self.leaves[leaf].cut(&cut);
+        let at = self.leaves[leaf].count_before(&cut);
         self.heap -= self.leaves[leaf].heap();
-        self.leaves[leaf].insert(at, entry, print(hash));
+        self.leaves[leaf].insert(at, entry, fingerprint(hash));
         self.heap += self.leaves[leaf].heap();
         leaf
     }
 
-    /// Gives a neighbour with room some of the entries of a leaf whose allocation would have to grow
-    /// for an entry to come; returns whether it has.
+    /// Moves entries to a sibling with free space if the leaf would otherwise have to reallocate
+    /// for the entry `incoming`. Returns whether any entries were moved.
     ///
-    /// What allocations have to spare is most of what a member takes beyond its columns. So it is
-    /// used up, by some byte-moving, before more is asked for; not where entries come in order,
-    /// since their leaves are full in the end.
-    fn share(
+    /// Unused capacity is most of the per-member overhead beyond the columns, so copying some bytes
+    /// to use it is preferable to allocating more. Sequential inserts skip this step, because they
+    /// end up filling their leaves anyway.
+    fn redistribute(
         &mut self,
         path: &Path,
         leaf: u32,
-        coming: &ScoredMember<'_>,
+        incoming: &ScoredMember<'_>,
         index: &mut Index,
     ) -> bool {
         let giver = &self.leaves[leaf];
-        let wanted = Leaf::entry_bytes(coming.member);
-        let (Some(&TreeStep { node, child }), true) = (path.last(), giver.room() < wanted) else {
+        let wanted = Leaf::entry_bytes(incoming.member);
+        let (Some(&TreeStep { node, child }), true) = (path.last(), giver.free_bytes() < wanted)
+        else {
             return false;
         };
         let inner = &self.inners[node];
         let room = |at: Option<usize>| {
             let taker = inner.nodes.get(at?)?;
-            Some(self.leaves[*taker].room())
+            Some(self.leaves[*taker].free_bytes())
         };
         let (before, behind) = (room(child.checked_sub(1)), room(Some(child + 1)));
         let from_end = behind >= before;
         let Some(room) = before.max(behind) else { return false };
-        let (count, bytes) = giver.share(from_end, room);
-        if bytes < wanted + self.shape.leaf_bytes / SHARE_MIN
-            || giver.in_order(giver.cut(&Cut::at(coming.score, coming.member)))
+        let (count, bytes) = giver.entries_to_move(from_end, room);
+        if bytes < wanted + self.shape.leaf_bytes / REDISTRIBUTE_DIVISOR
+            || giver.is_sequential_insert(
+                giver.count_before(&OrderBoundary::at(incoming.score, incoming.member)),
+            )
         {
             return false;
         }
@@ -250,27 +259,28 @@ impl Tree {
         true
     }
 
-    /// Splits a leaf that has no room for an entry to come.
-    fn split(&mut self, path: Path, leaf: u32, coming: &ScoredMember<'_>, index: &mut Index) {
+    /// Splits a leaf that has no space for the entry `incoming`.
+    fn split(&mut self, path: Path, leaf: u32, incoming: &ScoredMember<'_>, index: &mut Index) {
         let old = &self.leaves[leaf];
         let len = old.len();
-        let at = old.split_at(old.cut(&Cut::at(coming.score, coming.member)));
+        let at =
+            old.split_point(old.count_before(&OrderBoundary::at(incoming.score, incoming.member)));
         let (first, last) = (at == 0, at == len);
         if first || last {
-            // Only the entry to come is on the other side.
+            // A split at the edge moves no entries. It adds an empty leaf for the new entry.
             let edge = old.entry(if last { len - 1 } else { 0 });
             let separator = if last {
-                Separator::between(&edge, coming)
+                Separator::between(&edge, incoming)
             } else {
-                Separator::between(coming, &edge)
+                Separator::between(incoming, &edge)
             };
             let (prev, next) = if last { (leaf, old.next) } else { (old.prev, leaf) };
             let new = self.leaves.insert(Leaf::default().linked(prev, next));
             self.link(new);
             if last {
-                self.divide(path, (leaf, len), separator, (new, 0));
+                self.insert_split(path, (leaf, len), separator, (new, 0));
             } else {
-                self.divide(path, (new, 0), separator, (leaf, len));
+                self.insert_split(path, (new, 0), separator, (leaf, len));
             }
             return;
         }
@@ -284,10 +294,10 @@ impl Tree {
         index.moved(right.entries(0..right.len()), leaf, new);
         let edge = self.leaves[leaf].entry(at - 1);
         let separator = Separator::between(&edge, &right.entry(0));
-        self.divide(path, (leaf, at), separator, (new, len - at));
+        self.insert_split(path, (leaf, at), separator, (new, len - at));
     }
 
-    /// Tells a leaf's neighbours of it.
+    /// Points the sibling links of a leaf's neighbours at that leaf.
     fn link(&mut self, leaf: u32) {
         let Leaf { prev, next, .. } = self.leaves[leaf];
         if prev != NONE {
@@ -298,8 +308,9 @@ impl Tree {
         }
     }
 
-    /// Puts two children, with the numbers of entries below them, where the path has one.
-    fn divide(
+    /// Replaces the child at the end of `path` with `left` and `right`, each given as (id, entry
+    /// count). Splits overfull ancestors, up to the root.
+    fn insert_split(
         &mut self,
         mut path: Path,
         mut left: (u32, usize),
@@ -315,7 +326,7 @@ impl Tree {
                 self.heap += inner.heap();
                 return;
             }
-            // Where children are added at the end, the left part stays nearly full.
+            // When children are appended at the end, keep the left node nearly full.
             let len = inner.nodes.len();
             let at = if child + 2 == len { len - len / 8 - 1 } else { len / 2 };
             let mut part = inner.split_off(at);
@@ -333,16 +344,16 @@ impl Tree {
         self.height += 1;
     }
 
-    /// Takes an entry that is there out.
-    pub(super) fn remove(&mut self, spot: Spot, index: &mut Index) {
+    /// Removes the entry at `spot`.
+    pub(super) fn remove(&mut self, spot: LeafPosition, index: &mut Index) {
         let entry = self.entry(spot);
-        let (path, leaf) = self.path_to(&Cut::at(entry.score, entry.member));
+        let (path, leaf) = self.path_to(&OrderBoundary::at(entry.score, entry.member));
         debug_assert_eq!(leaf, spot.leaf);
         self.remove_run(path, leaf, spot.at..spot.at + 1, index);
     }
 
-    /// Takes entries from a rank on out, at most `most` and no more than one leaf has; returns how
-    /// many.
+    /// Removes at most `most` entries starting at `rank`, stopping at the end of that entry's leaf.
+    /// Returns the number removed.
     pub(super) fn remove_at(
         &mut self,
         rank: usize,
@@ -353,7 +364,7 @@ impl Tree {
         if rank >= self.len || most == 0 {
             return 0;
         }
-        let (path, Spot { leaf, at }) = self.path_to_rank(rank);
+        let (path, LeafPosition { leaf, at }) = self.path_to_rank(rank);
         let range = at..self.leaves[leaf].len().min(at + most);
         for entry in self.leaves[leaf].entries(range.clone()) {
             visit(entry);
@@ -372,17 +383,18 @@ impl Tree {
         self.heap -= self.leaves[leaf].heap();
         self.leaves[leaf].remove(range);
         self.heap += self.leaves[leaf].heap();
-        self.mend(path, leaf, index);
+        self.rebalance(path, leaf, index);
     }
 
-    /// Removes or merges a leaf that has become empty or small, and then nodes above it.
-    fn mend(&mut self, mut path: Path, leaf: u32, index: &mut Index) {
+    /// Rebalances after a removal: drops the leaf if it is empty or merges it if it is underfull,
+    /// and then rebalances its ancestors.
+    fn rebalance(&mut self, mut path: Path, leaf: u32, index: &mut Index) {
         let Some(TreeStep { node, child }) = path.pop() else { return };
         let size = self.leaves[leaf].size();
         if size == 0 {
             self.unlink(leaf);
         } else if size * 4 < self.shape.leaf_bytes {
-            let Some(left) = self.mate(
+            let Some(left) = self.find_merge_pair(
                 node,
                 child,
                 |tree, node| tree.leaves[node].size(),
@@ -397,11 +409,11 @@ impl Tree {
         if size == 0 {
             self.drop_child(node, child);
         }
-        self.mend_inner(path, node);
+        self.rebalance_inner(path, node);
     }
 
-    /// Merges or removes an inner node that has lost a child, then those above it.
-    fn mend_inner(&mut self, mut path: Path, mut node: u32) {
+    /// Merges or drops an inner node that has lost a child, and repeats this for its ancestors.
+    fn rebalance_inner(&mut self, mut path: Path, mut node: u32) {
         while let Some(TreeStep { node: parent, child }) = path.pop() {
             let len = self.inners[node].nodes.len();
             if len == 0 {
@@ -410,7 +422,8 @@ impl Tree {
                 self.drop_child(parent, child);
             } else if len * 4 < self.shape.fanout {
                 let children = |tree: &Tree, node| tree.inners[node].nodes.len();
-                let Some(left) = self.mate(parent, child, children, self.shape.fanout) else {
+                let Some(left) = self.find_merge_pair(parent, child, children, self.shape.fanout)
+                else {
                     return;
                 };
                 self.merge_inners(parent, left);
@@ -419,7 +432,7 @@ impl Tree {
             }
             node = parent;
         }
-        // What is left is the root.
+        // Collapse the root while it has at most one child.
         while self.height > 0 && self.inners[self.root].nodes.len() <= 1 {
             let root = self.inners.remove(self.root);
             self.heap -= root.heap();
@@ -434,9 +447,9 @@ impl Tree {
         }
     }
 
-    /// The left one of two neighbouring children, one of which is `child`, that are at most three
-    /// quarters of `limit` together.
-    fn mate(
+    /// Finds a sibling to merge with `child`, such that their combined size is at most 3/4 of
+    /// `limit`. Returns the index of the left one of the pair.
+    fn find_merge_pair(
         &self,
         node: u32,
         child: usize,
@@ -452,7 +465,8 @@ impl Tree {
         fits(child).or_else(|| fits(child.checked_sub(1)?))
     }
 
-    /// Makes one leaf of a child and the next. The entries of the shorter one move.
+    /// Merges the leaves at child indexes `left` and `left + 1`. The leaf with more entries keeps
+    /// its id, so only the other's entries are reindexed.
     fn merge_leaves(&mut self, node: u32, left: usize, index: &mut Index) {
         let [first, second] = [self.inners[node].nodes[left], self.inners[node].nodes[left + 1]];
         let (kept, lost) = if self.leaves[first].len() >= self.leaves[second].len() {
@@ -477,7 +491,7 @@ impl Tree {
         self.drop_child(node, left + 1);
     }
 
-    /// Makes one inner node of a child and the next.
+    /// Merges the inner nodes at child indexes `left` and `left + 1`.
     fn merge_inners(&mut self, parent: u32, left: usize) {
         let [first, second] =
             [self.inners[parent].nodes[left], self.inners[parent].nodes[left + 1]];
@@ -496,7 +510,7 @@ impl Tree {
         self.drop_child(parent, left + 1);
     }
 
-    /// Forgets a child, whose entries are gone or elsewhere.
+    /// Removes a child from an inner node. The child's entries must already be deleted or moved.
     fn drop_child(&mut self, node: u32, child: usize) {
         let inner = &mut self.inners[node];
         self.heap -= inner.heap();
@@ -504,7 +518,7 @@ impl Tree {
         self.heap += inner.heap();
     }
 
-    /// Takes an empty leaf out of the chain, and its number back.
+    /// Removes an empty leaf from the sibling chain and frees its id.
     fn unlink(&mut self, leaf: u32) {
         let gone = self.leaves.remove(leaf);
         self.heap -= gone.heap();
@@ -516,16 +530,16 @@ impl Tree {
         }
     }
 
-    /// Gives up a leaf or an inner node, or many that others own too; returns about how many
-    /// allocations that has freed, and none when nothing is left. The tree is good for nothing else
-    /// from then on.
-    pub(super) fn give_up(&mut self) -> Option<usize> {
+    /// Performs one step of lazy freeing: drops one leaf or inner node, or a whole shared chunk of
+    /// them. Returns the approximate number of allocations freed, or `None` if nothing was left.
+    /// After the first call, the tree must not be used for anything else.
+    pub(super) fn free_step(&mut self) -> Option<usize> {
         let Tree { leaves, inners, heap, .. } = self;
         let mut freed = 1;
-        let more = leaves.give_up(|leaf| {
+        let more = leaves.free_step(|leaf| {
             freed += leaf.longs();
             *heap -= leaf.heap();
-        }) || inners.give_up(|inner| {
+        }) || inners.free_step(|inner| {
             freed += inner.nodes.len();
             *heap -= inner.heap();
         });
@@ -533,7 +547,7 @@ impl Tree {
         more.then_some(freed)
     }
 
-    /// Asserts what must hold.
+    /// Asserts the tree's invariants.
     #[cfg(test)]
     pub(super) fn check(&self, index: &Index) {
         let mut seen = tests::Seen::default();
@@ -564,13 +578,13 @@ impl Tree {
     ) -> usize {
         if height == 0 {
             let leaf = &self.leaves[node];
-            leaf.check(|member| print(index.hash(member)));
+            leaf.check(|member| fingerprint(index.hash(member)));
             for entry in leaf.entries(0..leaf.len()) {
                 assert!(low.is_none_or(|low| low.entry().order(&entry).is_le()));
                 assert!(high.is_none_or(|high| high.entry().order(&entry).is_gt()));
                 let hash = index.hash(entry.member);
                 let find = |leaf| {
-                    let at = self.leaves[leaf].find(entry.member, print(hash))?;
+                    let at = self.leaves[leaf].find(entry.member, fingerprint(hash))?;
                     Some((leaf, at))
                 };
                 let found = index.find(hash, find).unwrap();
@@ -601,7 +615,7 @@ impl Tree {
     }
 }
 
-/// What lies between two children.
+/// The key that divides two adjacent children.
 #[derive(Clone, Default)]
 struct Separator {
     score: f64,
@@ -609,7 +623,7 @@ struct Separator {
 }
 
 impl Separator {
-    /// The shortest that is greater than one entry and at most the other.
+    /// Returns the shortest separator that is greater than `below` and at most `above`.
     fn between(below: &ScoredMember<'_>, above: &ScoredMember<'_>) -> Separator {
         let member = if below.score < above.score {
             &[][..]
@@ -621,9 +635,10 @@ impl Separator {
         Separator { score: above.score, member: member.into() }
     }
 
-    /// Whether the cut lies behind it: all entries before the separator are before the cut.
+    /// Returns whether the boundary `count_before` is to the right of the separator, so that all entries
+    /// left of the separator precede it.
     #[inline]
-    fn is_before(&self, cut: &Cut<'_>) -> bool {
+    fn is_before(&self, cut: &OrderBoundary<'_>) -> bool {
         if self.score != cut.score {
             return self.score < cut.score;
         }
@@ -640,18 +655,19 @@ impl Separator {
     }
 }
 
-/// A node above leaves or nodes.
+/// An inner node, whose children are leaves or other inner nodes.
 #[derive(Default)]
 struct Inner {
-    /// What lies before each child; before the first, nothing is looked at.
+    /// The separator to the left of each child. The first one is unused.
     separators: Vec<Separator>,
-    /// The entries below each child.
+    /// The number of entries below each child.
     counts: Vec<usize>,
     nodes: Vec<u32>,
 }
 
 impl Clone for Inner {
-    /// Keeps the capacities, so that what trees have allocated is known without a look at the copy.
+    /// Preserves the vectors' capacities, so that copy-on-write does not invalidate the tree's
+    /// cached heap usage.
     fn clone(&self) -> Inner {
         fn copy<T: Clone>(from: &Vec<T>) -> Vec<T> {
             let mut to = Vec::with_capacity(from.capacity());
@@ -667,16 +683,16 @@ impl Clone for Inner {
 }
 
 impl Inner {
-    /// The child in which the cut lies.
+    /// Returns the index of the child that covers the boundary `count_before`.
     #[inline]
-    fn child(&self, cut: &Cut<'_>) -> usize {
+    fn child(&self, cut: &OrderBoundary<'_>) -> usize {
         match self.separators.get(1..) {
             Some(separators) => separators.partition_point(|separator| separator.is_before(cut)),
             None => 0,
         }
     }
 
-    /// What it has allocated.
+    /// Returns the node's heap usage in bytes.
     fn heap(&self) -> usize {
         let members: usize = self.separators.iter().map(|separator| separator.member.heap()).sum();
         members
@@ -695,7 +711,7 @@ impl Inner {
         self.separators.remove(at);
         self.counts.remove(at);
         self.nodes.remove(at);
-        // The first child's is not looked at, and so takes no memory.
+        // The first separator is unused, so release its memory.
         if let Some(first) = self.separators.first_mut() {
             *first = Separator::default();
         }
@@ -712,7 +728,7 @@ impl Inner {
 
 #[cfg(test)]
 mod tests {
-    /// What a walk over the tree counts.
+    /// The totals collected by a traversal of the tree.
     #[derive(Default)]
     pub(super) struct Seen {
         pub(super) entries: usize,

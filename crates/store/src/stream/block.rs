@@ -1,34 +1,37 @@
-//! About a hundred entries of a stream, one after another in one slice of bytes.
+//! A block of up to 100 stream entries, stored consecutively in one byte buffer.
 //!
 //! ```text
 //! | number of names | name | name | ..  entry | entry | ..
 //!
-//! entry of the same names    | ms | 4 size + ..     | seq | value | .. | last value |
-//! entry of other names       | ms | 4 size + 2 + .. | seq | number of fields | name | value | .. |
+//! entry with the shared names  | ms | header | seq | value | .. | last value |
+//! entry with its own names     | ms | header | seq | number of fields | name | value | .. |
+//!
+//! header = 4 * size + 2 (if the entry has its own names) + 1 (if seq is present)
 //! ```
 //!
-//! Numbers are [varints](crate::varint), and a length stands before each name and value, save before
-//! the last value, which ends with its entry. The size is that of what follows it. An entry's
-//! milliseconds are told from those of the block's first entry; so is its sequence number if the
-//! milliseconds are the same. If it is 0 it is left out, and else 1 is added to the size's multiple.
+//! Numbers are [varints](crate::varint). Every name and value has a length prefix, except the last
+//! value, which extends to the end of the entry. `size` is the number of bytes after the header.
+//! `ms` is a delta from the block's first entry, and so is `seq` if that delta is 0. A `seq` of 0
+//! is omitted.
 //!
-//! The names at the front are those of the first entry. Most streams have entries of one kind, whose
-//! names are written once a block.
+//! The shared names at the front are those of the first entry. In most streams all entries have the
+//! same fields, so the names are stored once per block.
 //!
-//! A block counts the entries that were removed from it and keeps the last one's id, although their
-//! bytes are gone. So it never takes more than [`ENTRIES_MAX`] entries in all, and where a block
-//! begins depends on what was appended only. Trimming by whole blocks shows that to clients.
+//! A block counts its deleted entries, and remembers its last id even if that entry is deleted. At
+//! most [`ENTRIES_MAX`] entries are therefore ever appended to it, and deleting entries does not
+//! free their slots. Block boundaries are visible to clients through approximate trimming.
 
 use super::tree::TreeBlock;
 use super::{EntryFields, EntryId, StreamEntry};
 use crate::item::class;
 use crate::varint::{put_bytes, put_varint, take_bytes, take_varint, varint_len};
 
-/// The most entries that a block ever takes.
+/// The maximum number of entries ever appended to a block, including deleted ones.
 pub(super) const ENTRIES_MAX: u16 = 100;
-/// A block of more than one entry is not longer.
+/// The size limit in bytes for a block with more than one entry.
 const BYTES_MAX: usize = 4096;
-/// Names that take more than this are written with each entry.
+/// The maximum size in bytes of a block's shared names. Larger sets of names are stored in each
+/// entry.
 const NAMES_MAX: usize = 1024;
 
 /// The size at which a block is full, so that the next entry starts a new block.
@@ -51,22 +54,23 @@ impl BlockSize {
     }
 }
 
-/// The entries of a block.
+/// A block of encoded stream entries.
 #[derive(Clone)]
 pub(super) struct EntryBlock {
-    /// The ids of the first and the last entry that it took, be they there or not.
+    /// The id of the first entry appended to the block. Like `last`, it is retained if that entry
+    /// is deleted.
     first: EntryId,
     last: EntryId,
     bytes: Vec<u8>,
-    /// Bytes of the names at the front.
+    /// The size in bytes of the shared names at the front of `bytes`.
     names: u16,
-    /// How many entries there are, and how many were removed.
+    /// The number of entries present. `removed` counts the deleted ones.
     live: u16,
     removed: u16,
 }
 
 impl EntryBlock {
-    /// A block of one entry, with memory for so many bytes if it needs fewer.
+    /// Creates a block with one entry, preallocating `room` bytes if the entry needs fewer.
     pub(super) fn new<'a>(
         id: EntryId,
         fields: impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone,
@@ -91,7 +95,8 @@ impl EntryBlock {
         block
     }
 
-    /// Adds an entry behind all others. Returns whether there was room.
+    /// Appends an entry unless the block has reached the size `full`. Returns whether it was
+    /// appended.
     pub(super) fn append<'a>(
         &mut self,
         id: EntryId,
@@ -115,7 +120,7 @@ impl EntryBlock {
         fields: impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone,
         common: bool,
     ) {
-        let (ms, seq) = self.distance(id);
+        let (ms, seq) = self.encode_id(id);
         let mut size = if seq == 0 { 0 } else { varint_len(seq) };
         if !common {
             size += varint_len(fields.clone().count() as u64);
@@ -155,7 +160,8 @@ impl EntryBlock {
         self.live += 1;
     }
 
-    /// Makes room: half as much again, for there are millions of streams of a few entries.
+    /// Reserves `more` bytes. Grows by a factor of only 1.5, because there may be millions of
+    /// streams with a few entries each.
     fn reserve(&mut self, more: usize) {
         let len = self.bytes.len();
         if self.bytes.capacity() - len < more {
@@ -164,7 +170,7 @@ impl EntryBlock {
         }
     }
 
-    /// Whether these are the names at the front.
+    /// Returns whether `names` equals the block's shared names.
     fn has_names<'a>(&self, mut names: impl Iterator<Item = &'a [u8]>) -> bool {
         let mut own = &self.bytes[..usize::from(self.names)];
         let number = take_varint(&mut own).unwrap_or(0);
@@ -173,44 +179,45 @@ impl EntryBlock {
             && number > 0
     }
 
-    /// How an id is written.
+    /// Returns the `(ms, seq)` encoding of `id` relative to the block's first id.
     #[inline]
-    fn distance(&self, id: EntryId) -> (u64, u64) {
+    fn encode_id(&self, id: EntryId) -> (u64, u64) {
         let ms = id.ms.wrapping_sub(self.first.ms);
         (ms, if ms == 0 { id.seq.wrapping_sub(self.first.seq) } else { id.seq })
     }
 
-    /// The id of the first entry that it took.
+    /// Returns the id of the first entry appended to the block, even if it was deleted.
     #[inline]
     pub(super) fn first_id(&self) -> EntryId {
         self.first
     }
 
-    /// The id of the last entry that it took.
+    /// Returns the id of the last entry appended to the block, even if it was deleted.
     #[inline]
     pub(super) fn last_id(&self) -> EntryId {
         self.last
     }
 
-    /// How many entries there are.
+    /// Returns the number of entries, excluding deleted ones.
     #[inline]
     pub(super) fn live(&self) -> usize {
         usize::from(self.live)
     }
 
-    /// The bytes in use.
+    /// Returns the number of bytes in use.
     pub(super) fn size(&self) -> usize {
         self.bytes.len()
     }
 
-    /// The entries.
+    /// Returns an iterator over the entries.
     #[inline]
     pub(super) fn iter(&self) -> BlockEntries<'_> {
         let (names, entries) = self.bytes.split_at(usize::from(self.names));
         BlockEntries { first: self.first, names, entries }
     }
 
-    /// Where the first entry begins whose id is not less, and whether it has this id.
+    /// Returns the byte offset of the first entry whose id is at least `id`, and whether its id
+    /// equals `id`.
     fn find(&self, id: EntryId) -> (usize, bool) {
         let mut entries = self.iter();
         loop {
@@ -222,19 +229,19 @@ impl EntryBlock {
         }
     }
 
-    /// The entries from an id on.
+    /// Returns the entries whose id is at least `id`.
     pub(super) fn from(&self, id: EntryId) -> BlockEntries<'_> {
         let (at, _) =
             if id <= self.first { (usize::from(self.names), false) } else { self.find(id) };
         BlockEntries { entries: &self.bytes[at..], ..self.iter() }
     }
 
-    /// Whether it has an entry.
+    /// Returns whether the block contains the entry `id`.
     pub(super) fn has(&self, id: EntryId) -> bool {
         id >= self.first && id <= self.last && self.find(id).1
     }
 
-    /// Removes an entry. Returns whether it was there.
+    /// Removes an entry. Returns whether it was present.
     pub(super) fn remove(&mut self, id: EntryId) -> bool {
         let (start, true) = self.find(id) else { return false };
         let mut rest = BlockEntries { entries: &self.bytes[start..], ..self.iter() };
@@ -244,7 +251,8 @@ impl EntryBlock {
         true
     }
 
-    /// Removes the first entries, so many and at most those before an id. Returns their number.
+    /// Removes at most `most` entries from the front, stopping at the first id that is not less
+    /// than `before`. Returns the number removed.
     pub(super) fn remove_first(&mut self, most: usize, before: EntryId) -> usize {
         let mut entries = self.iter();
         let (mut end, mut removed) = (usize::from(self.names), 0);
@@ -265,7 +273,7 @@ impl EntryBlock {
         }
     }
 
-    /// Writes the block as it is.
+    /// Serialises the block's metadata and raw bytes to `out`.
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         for number in [self.first.ms, self.first.seq, self.last.ms, self.last.seq] {
             put_varint(out, number);
@@ -276,7 +284,7 @@ impl EntryBlock {
         put_bytes(out, &self.bytes);
     }
 
-    /// Takes from the front what [`EntryBlock::put`] wrote. Anything else is refused.
+    /// Decodes and consumes a block that [`EntryBlock::put`] wrote. Rejects invalid input.
     pub(super) fn take(bytes: &mut &[u8]) -> Result<EntryBlock, &'static str> {
         let cut = "a block that is cut off";
         let first = EntryId::take(bytes).ok_or(cut)?;
@@ -293,7 +301,7 @@ impl EntryBlock {
         Ok(block)
     }
 
-    /// Says whether the block is one that appending and removing can have made.
+    /// Validates that appends and removals could have produced this block.
     fn verify(&self) -> Result<(), &'static str> {
         let (mut own, mut entries) = self
             .bytes
@@ -331,7 +339,7 @@ impl EntryBlock {
     }
 }
 
-/// Takes an entry from the front, if it is one that was written.
+/// Validates and consumes the first encoded entry in `entries`, and returns its id.
 fn check_entry(first: EntryId, names: u64, entries: &mut &[u8]) -> Result<EntryId, &'static str> {
     let cut = "an entry that is cut off";
     let ms = take_varint(entries).ok_or(cut)?;
@@ -377,20 +385,20 @@ impl TreeBlock for EntryBlock {
         class(self.bytes.capacity())
     }
 
-    /// Entries are appended only: what finds no room begins a block.
+    /// Never splits. The log is append-only, so an entry that does not fit starts a new block.
     fn split(&mut self) -> Option<Self> {
         None
     }
 
-    /// Blocks stay as they were appended.
-    fn joins(&self, _: &Self) -> bool {
+    /// Never merges, so that blocks keep their original boundaries.
+    fn should_join(&self, _: &Self) -> bool {
         false
     }
 
     fn join(&mut self, _: &Self) {}
 }
 
-/// The entries of a block from one on.
+/// An iterator over the remaining entries of a block.
 #[derive(Clone, Copy)]
 pub(super) struct BlockEntries<'a> {
     first: EntryId,

@@ -1,26 +1,26 @@
-//! A stream of a table while an operation edits it.
+//! Mutable access to the stream stored under a key.
 
 use super::Stream;
 use crate::collection::{Draft, Form};
 use crate::large::Large;
 
-/// A key's stream that is edited, or the place where there may be one.
+/// A mutable view of a key's stream, which may not exist yet.
 pub struct StreamMut<'e>(Draft<'e>);
 
 impl<'e> StreamMut<'e> {
-    /// Begins to edit. The draft is of this type.
+    /// Starts editing `draft`, which must contain a stream or be empty.
     pub(crate) fn new(draft: Draft<'e>) -> StreamMut<'e> {
         StreamMut(draft)
     }
 
-    /// What has become of it.
+    /// Finishes editing and returns the draft.
     pub(crate) fn end(self) -> Draft<'e> {
         self.0
     }
 }
 
 impl StreamMut<'_> {
-    /// The stream, if there is one.
+    /// Returns the stream, if it exists.
     pub fn get(&self) -> Option<&Stream> {
         match &self.0.form {
             Form::Large(Large::Stream(stream)) => Some(stream),
@@ -32,14 +32,15 @@ impl StreamMut<'_> {
         }
     }
 
-    /// The stream, to be changed.
-    pub fn change(&mut self) -> Option<&mut Stream> {
+    /// Returns the stream for modification, if it exists, and marks the key as changed.
+    pub fn get_mut(&mut self) -> Option<&mut Stream> {
         self.0.changed = true;
-        self.note()
+        self.get_mut_untracked()
     }
 
-    /// The same for what concerns no one who watches the key, as when a consumer was last seen.
-    pub fn note(&mut self) -> Option<&mut Stream> {
+    /// Returns the stream for modification without marking the key as changed. Use this for updates
+    /// that must not affect `WATCH`, such as a consumer's seen time.
+    pub fn get_mut_untracked(&mut self) -> Option<&mut Stream> {
         match &mut self.0.form {
             Form::Large(Large::Stream(stream)) => Some(stream),
             Form::Grown(large) => match &mut **large {
@@ -50,12 +51,12 @@ impl StreamMut<'_> {
         }
     }
 
-    /// The stream, to be changed; a new one if there is none.
-    pub fn make(&mut self) -> &mut Stream {
+    /// Returns the stream for modification, creating it if necessary, and marks the key as changed.
+    pub fn get_or_create(&mut self) -> &mut Stream {
         if let Form::Packed(..) = self.0.form {
             self.0.form = Form::Grown(Box::new(Large::Stream(Stream::new())));
         }
-        match self.change() {
+        match self.get_mut() {
             Some(stream) => stream,
             None => unreachable!("the draft of a stream holds no other type"),
         }

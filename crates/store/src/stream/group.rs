@@ -1,7 +1,7 @@
-//! Groups of consumers: what they were delivered, and what they have not acknowledged yet.
+//! Consumer groups: their read positions, consumers and pending (unacknowledged) entries.
 //!
-//! Groups and consumers have numbers, which clients never see. A pending entry is noted twice: for
-//! its group, with what is known of its delivery, and for its consumer.
+//! Groups and consumers have internal numbers that clients never see. Each pending entry is indexed
+//! twice: by group, with its delivery details, and by consumer.
 
 use super::map::SharedMap;
 use super::tree::Probe;
@@ -10,7 +10,7 @@ use quorate_base::ids::Millis;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-/// A name that the maps share.
+/// A group or consumer name, shared between the maps.
 pub(super) type Name = Arc<[u8]>;
 
 impl Probe<Name> for &[u8] {
@@ -25,26 +25,27 @@ impl Probe<(u64, Name)> for (u64, &[u8]) {
     }
 }
 
-/// What is known of a group.
+/// The state of a consumer group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConsumerGroup {
-    /// Its number in the stream.
+    /// The group's internal number, unique within the stream.
     pub(super) number: u64,
-    /// The id of the last entry that was delivered.
+    /// The id of the last delivered entry.
     pub last: EntryId,
-    /// How many entries had been added when that one had been, if it is known.
+    /// The entries-read counter: the number of entries ever added to the stream, up to and
+    /// including `last`. `None` if unknown.
     pub read: Option<u64>,
-    /// How many entries are pending.
+    /// The number of pending entries.
     pub pending: usize,
-    /// How many consumers there are.
+    /// The number of consumers.
     pub consumers: usize,
 }
 
-/// A consumer's number in its stream.
+/// A consumer's internal number, unique within its stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConsumerNumber(pub(super) u64);
 
-/// A consumer.
+/// The state of a consumer.
 #[derive(Clone, Debug)]
 pub(super) struct Consumer {
     pub(super) group: Name,
@@ -53,27 +54,27 @@ pub(super) struct Consumer {
     pub(super) pending: usize,
 }
 
-/// What is known of the delivery of a pending entry.
+/// The delivery details of a pending entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// To whom.
+    /// The consumer that owns the entry.
     pub consumer: ConsumerNumber,
-    /// When, for the last time.
+    /// The time of the most recent delivery.
     pub time: Millis,
-    /// How often.
+    /// The number of deliveries.
     pub count: u64,
 }
 
-/// A pending entry.
+/// An entry that was delivered but not yet acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PendingEntry {
-    /// Its id. The entry itself may be gone.
+    /// The entry's id. The entry itself may have been deleted from the stream.
     pub id: EntryId,
-    /// Its delivery.
+    /// The delivery details.
     pub delivery: Delivery,
 }
 
-/// The groups of a stream.
+/// All consumer groups of a stream, with their consumers and pending entries.
 #[derive(Clone, Default)]
 pub(super) struct Groups {
     pub(super) groups: SharedMap<Name, ConsumerGroup>,
@@ -83,11 +84,11 @@ pub(super) struct Groups {
     owned: SharedMap<(u64, EntryId), ()>,
     /// The number of the newest group. It is not persisted: decoding renumbers the groups.
     last_group: u64,
-    /// The memory of names.
+    /// The total allocation size of the group and consumer names in bytes.
     names: usize,
 }
 
-/// The memory of a name.
+/// Returns the allocation size of a name in bytes.
 fn name_bytes(name: &[u8]) -> usize {
     crate::item::class(2 * size_of::<usize>() + name.len())
 }
@@ -170,8 +171,13 @@ impl Groups {
         self.consumers.insert(number, consumer);
     }
 
-    /// Notes a delivery. Returns the one that it takes the place of.
-    pub(super) fn note(&mut self, group: u64, id: EntryId, delivery: Delivery) -> Option<Delivery> {
+    /// Records a delivery in both pending indexes. Returns the delivery that it replaces, if any.
+    pub(super) fn record_delivery(
+        &mut self,
+        group: u64,
+        id: EntryId,
+        delivery: Delivery,
+    ) -> Option<Delivery> {
         let old = self.pending.insert((group, id), delivery);
         if old.is_none_or(|old| old.consumer != delivery.consumer) {
             if let Some(old) = old {
@@ -197,7 +203,7 @@ impl Groups {
             || self.groups.shrink(blocks)
     }
 
-    /// Asserts what must hold.
+    /// Asserts that the maps and counters are consistent.
     #[cfg(test)]
     pub(super) fn check(&self) {
         self.groups.check();
@@ -211,8 +217,8 @@ impl Groups {
         let names = names.chain(self.consumers.iter().map(|(_, consumer)| &consumer.name));
         assert_eq!(self.names, names.map(|name| name_bytes(name)).sum::<usize>());
         for group in self.iter() {
-            assert_eq!(group.facts().pending, group.pending(EntryId::MIN).count());
-            assert_eq!(group.facts().consumers, group.consumers().count());
+            assert_eq!(group.state().pending, group.pending(EntryId::MIN).count());
+            assert_eq!(group.state().consumers, group.consumers().count());
             for consumer in group.consumers() {
                 let pending: Vec<_> = consumer.pending(EntryId::MIN).collect();
                 assert_eq!(consumer.pending_len(), pending.len());
@@ -222,7 +228,7 @@ impl Groups {
     }
 }
 
-/// A group, to be read.
+/// A read-only view of a consumer group.
 #[derive(Clone, Copy)]
 pub struct GroupRef<'a> {
     groups: &'a Groups,
@@ -231,17 +237,17 @@ pub struct GroupRef<'a> {
 }
 
 impl<'a> GroupRef<'a> {
-    /// Its name.
+    /// Returns the group's name.
     pub fn name(&self) -> &'a [u8] {
         self.name
     }
 
-    /// What is known of it.
-    pub fn facts(&self) -> &ConsumerGroup {
+    /// Returns the group's read position and counters.
+    pub fn state(&self) -> &ConsumerGroup {
         &self.group
     }
 
-    /// Its consumers by their names.
+    /// Returns the group's consumers, ordered by name.
     pub fn consumers(&self) -> impl Iterator<Item = ConsumerRef<'a>> + use<'a> {
         let GroupRef { groups, group, .. } = *self;
         let numbers = groups.numbers.from(&(group.number, &b""[..]));
@@ -250,18 +256,18 @@ impl<'a> GroupRef<'a> {
             .filter_map(move |(_, consumer)| ConsumerRef::new(groups, group, *consumer))
     }
 
-    /// A consumer.
+    /// Returns the consumer called `name`.
     pub fn consumer(&self, name: &[u8]) -> Option<ConsumerRef<'a>> {
         let number = *self.groups.numbers.get(&(self.group.number, name))?;
         ConsumerRef::new(self.groups, self.group, number)
     }
 
-    /// The name of a consumer of this group.
+    /// Returns the name of a consumer in this group.
     pub fn consumer_name(&self, ConsumerNumber(number): ConsumerNumber) -> &'a [u8] {
         self.groups.consumers.get(&number).map_or(b"", |consumer| &consumer.name)
     }
 
-    /// The pending entries from an id on.
+    /// Returns the group's pending entries whose id is at least `from`.
     pub fn pending(&self, from: EntryId) -> impl Iterator<Item = PendingEntry> + use<'a> {
         let number = self.group.number;
         let rows = self.groups.pending.from(&(number, from));
@@ -269,7 +275,7 @@ impl<'a> GroupRef<'a> {
             .map(|&((_, id), delivery)| PendingEntry { id, delivery })
     }
 
-    /// The last pending entry.
+    /// Returns the pending entry with the largest id.
     pub fn last_pending(&self) -> Option<PendingEntry> {
         self.groups
             .pending
@@ -279,7 +285,7 @@ impl<'a> GroupRef<'a> {
     }
 }
 
-/// A consumer, to be read.
+/// A read-only view of a consumer.
 #[derive(Clone, Copy)]
 pub struct ConsumerRef<'a> {
     groups: &'a Groups,
@@ -294,27 +300,27 @@ impl<'a> ConsumerRef<'a> {
         Some(ConsumerRef { groups, group, number, consumer })
     }
 
-    /// Its name.
+    /// Returns the consumer's name.
     pub fn name(&self) -> &'a [u8] {
         &self.consumer.name
     }
 
-    /// Its number.
+    /// Returns the consumer's internal number.
     pub fn number(&self) -> ConsumerNumber {
         ConsumerNumber(self.number)
     }
 
-    /// When it last asked for something.
+    /// Returns the time of the consumer's most recent request.
     pub fn seen(&self) -> Millis {
         self.consumer.seen
     }
 
-    /// How many entries it has not acknowledged.
+    /// Returns the number of entries that the consumer has not acknowledged.
     pub fn pending_len(&self) -> usize {
         self.consumer.pending
     }
 
-    /// These entries from an id on.
+    /// Returns the consumer's pending entries whose id is at least `from`.
     pub fn pending(&self, from: EntryId) -> impl Iterator<Item = PendingEntry> + use<'a> {
         let ConsumerRef { groups, group, number, .. } = *self;
         let rows = groups.owned.from(&(number, from));
@@ -326,7 +332,7 @@ impl<'a> ConsumerRef<'a> {
     }
 }
 
-/// A group that is being changed.
+/// A mutable view of a consumer group.
 pub struct GroupMut<'a> {
     /// The stream's entries.
     pub log: &'a EntryLog,
@@ -336,19 +342,20 @@ pub struct GroupMut<'a> {
 }
 
 impl GroupMut<'_> {
-    /// The group, to be read.
+    /// Returns a read-only view of the group.
     pub fn as_ref(&self) -> GroupRef<'_> {
         GroupRef { groups: self.groups, name: &self.name, group: self.group }
     }
 
-    /// Sets what was delivered.
+    /// Sets the last delivered id and the entries-read counter.
     pub fn set_last(&mut self, last: EntryId, read: Option<u64>) {
         self.group.last = last;
         self.group.read = read;
     }
 
-    /// Notes that the entry with this id is delivered, if it is a later one than those before. The
-    /// next entries of the stream are, one after another.
+    /// Advances the last delivered id to `id` and updates the entries-read counter. Does nothing
+    /// unless `id` is greater than the last delivered id. Callers must pass consecutive stream
+    /// entries, without skipping any.
     pub fn advance(&mut self, id: EntryId) {
         if id <= self.group.last {
             return;
@@ -364,12 +371,12 @@ impl GroupMut<'_> {
         self.group.last = id;
     }
 
-    /// The number of a consumer.
+    /// Returns the number of the consumer called `name`.
     pub fn consumer(&self, name: &[u8]) -> Option<ConsumerNumber> {
         self.groups.numbers.get(&(self.group.number, name)).copied().map(ConsumerNumber)
     }
 
-    /// Adds a consumer, unless it is there. Returns its number, and whether it is new.
+    /// Adds a consumer if it does not exist. Returns its number and whether it is new.
     pub fn add_consumer(&mut self, name: &[u8], now: Millis) -> (ConsumerNumber, bool) {
         if let Some(number) = self.consumer(name) {
             return (number, false);
@@ -382,14 +389,15 @@ impl GroupMut<'_> {
         (ConsumerNumber(number), true)
     }
 
-    /// Notes that a consumer asks for something.
-    pub fn see(&mut self, ConsumerNumber(number): ConsumerNumber, now: Millis) {
+    /// Sets a consumer's seen time to `now`.
+    pub fn touch_consumer(&mut self, ConsumerNumber(number): ConsumerNumber, now: Millis) {
         if self.groups.consumers.get(&number).is_some_and(|consumer| consumer.seen != now) {
             self.groups.consumers.edit(&number, |consumer| consumer.seen = now);
         }
     }
 
-    /// Removes a consumer with its pending entries. Returns how many these were.
+    /// Removes a consumer and its pending entries. Returns the number of pending entries removed,
+    /// or `None` if there is no such consumer.
     pub fn remove_consumer(&mut self, name: &[u8]) -> Option<usize> {
         let ConsumerNumber(number) = self.consumer(name)?;
         let group = self.group.number;
@@ -406,18 +414,18 @@ impl GroupMut<'_> {
         Some(removed)
     }
 
-    /// The delivery of a pending entry.
+    /// Returns the delivery details of the pending entry `id`.
     pub fn delivery(&self, id: EntryId) -> Option<Delivery> {
         self.groups.pending.get(&(self.group.number, id)).copied()
     }
 
-    /// Makes an entry pending, or changes its delivery.
+    /// Adds an entry to the pending list, or replaces its delivery details.
     pub fn deliver(&mut self, id: EntryId, delivery: Delivery) {
-        let old = self.groups.note(self.group.number, id, delivery);
+        let old = self.groups.record_delivery(self.group.number, id, delivery);
         self.group.pending += usize::from(old.is_none());
     }
 
-    /// Has an entry no longer pending. Returns whether it was.
+    /// Removes an entry from the pending list. Returns whether it was pending.
     pub fn acknowledge(&mut self, id: EntryId) -> bool {
         let Some(delivery) = self.groups.pending.remove(&(self.group.number, id)) else {
             return false;

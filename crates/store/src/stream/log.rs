@@ -1,14 +1,14 @@
-//! The entries of a stream.
+//! The entry log of a stream.
 
 use super::block::{BlockEntries, BlockSize, EntryBlock};
 use super::tree::SharedTree;
 use super::{COUNTER_MAX, ConsumerGroup, EntryId, StreamEntry, increment};
 
-/// The entries, and what is remembered of those that were there.
+/// A stream's entries, and the ids and counters that outlive deleted entries.
 #[derive(Clone, Default)]
 pub struct EntryLog {
     blocks: SharedTree<EntryBlock>,
-    /// How many blocks and entries there are.
+    /// The number of blocks. `len` is the number of entries.
     blocks_len: usize,
     len: usize,
     last: EntryId,
@@ -16,23 +16,23 @@ pub struct EntryLog {
     added: u64,
 }
 
-/// Which entries a stream is to keep.
+/// A trimming strategy, which selects the entries to retain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trim {
-    /// The newest ones, so many.
+    /// `MAXLEN`: retain this number of the newest entries.
     MaxLen(u64),
-    /// Those from an id on.
+    /// `MINID`: retain the entries whose id is at least this id.
     MinId(EntryId),
 }
 
 impl EntryLog {
-    /// How many entries there are.
+    /// Returns the number of entries.
     #[inline]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there are none.
+    /// Returns whether the log is empty.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.len == 0
@@ -42,66 +42,68 @@ impl EntryLog {
         self.blocks.bytes()
     }
 
-    /// The id of the last entry that was added. The next one's is greater.
+    /// Returns the id of the last entry added. New entries must have a greater id.
     #[inline]
     pub fn last_id(&self) -> EntryId {
         self.last
     }
 
-    /// The greatest id of an entry that was removed by its id.
+    /// Returns the largest id that was deleted explicitly, as by `XDEL`. Trimming does not update
+    /// it.
     #[inline]
     pub fn max_removed_id(&self) -> EntryId {
         self.removed
     }
 
-    /// How many entries were ever added.
+    /// Returns the total number of entries ever added.
     #[inline]
     pub fn added(&self) -> u64 {
         self.added
     }
 
-    /// How many blocks the entries are in.
+    /// Returns the number of blocks.
     #[inline]
     pub fn blocks(&self) -> usize {
         self.blocks_len
     }
 
-    /// Sets what is remembered.
+    /// Sets the last id, the largest deleted id and the entries-added counter.
     pub fn set_ids(&mut self, last: EntryId, removed: EntryId, added: u64) {
         self.last = last;
         self.removed = removed;
         self.added = added.min(COUNTER_MAX);
     }
 
-    /// The first entry.
+    /// Returns the first entry.
     pub fn first(&self) -> Option<StreamEntry<'_>> {
         self.blocks.first()?.iter().next()
     }
 
-    /// The last entry.
+    /// Returns the last entry.
     pub fn last(&self) -> Option<StreamEntry<'_>> {
         self.blocks.last()?.iter().last()
     }
 
-    /// The entry with an id.
+    /// Returns the entry with the given id.
     pub fn get(&self, id: EntryId) -> Option<StreamEntry<'_>> {
         self.range(id, id).next()
     }
 
-    /// The entries from an id to another one, both included.
+    /// Returns the entries with ids in `from..=to`, in ascending order.
     pub fn range(&self, from: EntryId, to: EntryId) -> EntryRange<'_> {
         let block = if from > self.last { None } else { self.blocks.find(&from) };
         EntryRange { log: self, block, entries: block.map(|block| block.from(from)), to }
     }
 
-    /// The same from the last to the first.
+    /// Returns the entries with ids in `from..=to`, in descending order.
     pub fn range_back(&self, from: EntryId, to: EntryId) -> EntryRangeBack<'_> {
         let mut range = EntryRangeBack { log: self, block: None, entries: Vec::new(), from, to };
         range.enter(self.blocks.find(&to));
         range
     }
 
-    /// Adds an entry. Returns whether its id is greater than all before: else nothing is done.
+    /// Appends an entry. Returns `false` and changes nothing unless `id` is greater than the last
+    /// id.
     pub fn append<'a>(
         &mut self,
         id: EntryId,
@@ -125,7 +127,8 @@ impl EntryLog {
             false => Some(block.size()),
         });
         if let None | Some(Some(_)) = added {
-            // A stream of many blocks will fill this one too.
+            // Preallocate the previous block's size, because a stream that filled one block will
+            // probably fill the next.
             let room = added.flatten().unwrap_or(0);
             self.blocks.push(EntryBlock::new(id, fields, room));
             self.blocks_len += 1;
@@ -136,7 +139,7 @@ impl EntryLog {
         true
     }
 
-    /// Removes an entry. Returns whether it was there.
+    /// Removes an entry. Returns whether it was present.
     pub fn remove(&mut self, id: EntryId) -> bool {
         let Some(block) = self.blocks.find(&id).filter(|block| block.has(id)) else { return false };
         self.blocks_len -= usize::from(block.live() == 1);
@@ -146,11 +149,11 @@ impl EntryLog {
         true
     }
 
-    /// Removes entries from the beginning on, until only those are left that are to be kept. Returns
-    /// their number.
+    /// Removes the oldest entries until only those selected by `keep` remain. Returns the number
+    /// removed.
     ///
-    /// If it need not be `exact`, only whole blocks are removed. With a `limit` above 0 it stops
-    /// before a block with which it would have removed more.
+    /// Unless `exact` is set, only whole blocks are removed. A non-zero `limit` stops the trim
+    /// before any block whose removal would exceed `limit` entries in total.
     pub fn trim(&mut self, keep: Trim, exact: bool, limit: u64) -> u64 {
         let before = self.len;
         while let Some(block) = self.blocks.first() {
@@ -172,7 +175,8 @@ impl EntryLog {
                 self.len -= live;
                 continue;
             }
-            // Only if something is removed: a block that is shared would be copied.
+            // Edit the block only if an entry will be removed, because editing copies a shared
+            // block.
             if exact && block.iter().next().is_some_and(|entry| entry.id < end) {
                 let first = block.first_id();
                 let removed = self.blocks.edit(&first, |b| b.remove_first(most, end)).unwrap_or(0);
@@ -184,7 +188,8 @@ impl EntryLog {
         (before - self.len) as u64
     }
 
-    /// How many entries had been added when the one with this id had been, if that can be told.
+    /// Returns the number of entries ever added up to and including `id`, or `None` if the log's
+    /// metadata does not determine it.
     pub fn count_up_to(&self, id: EntryId) -> Option<u64> {
         if self.added == 0 {
             return Some(0);
@@ -231,12 +236,12 @@ impl EntryLog {
         self.blocks.shrink(blocks)
     }
 
-    /// The first block at a place or behind it, and its place.
+    /// Returns the first block at or after the tree position `place`, and that block's position.
     pub(super) fn block_from(&self, place: u64) -> Option<(u64, &EntryBlock)> {
         self.blocks.block_from(place)
     }
 
-    /// Adds a block that was made elsewhere.
+    /// Appends a decoded block. Fails if its ids are out of order.
     pub(super) fn push(&mut self, block: EntryBlock) -> Result<(), &'static str> {
         let after = self.last().is_none_or(|last| last.id < block.first_id());
         let last = block.iter().last().map(|entry| entry.id);
@@ -259,7 +264,7 @@ impl EntryLog {
     }
 }
 
-/// The entries of a range, from the first on.
+/// An iterator over an id range, in ascending order.
 #[derive(Clone)]
 pub struct EntryRange<'a> {
     log: &'a EntryLog,
@@ -287,18 +292,19 @@ impl<'a> Iterator for EntryRange<'a> {
     }
 }
 
-/// The entries of a range, from the last on.
+/// An iterator over an id range, in descending order.
 pub struct EntryRangeBack<'a> {
     log: &'a EntryLog,
     block: Option<&'a EntryBlock>,
-    /// Those of the block that are left, each with all that are behind it.
+    /// A stack of forward iterators, one positioned at each remaining entry of the current block.
     entries: Vec<BlockEntries<'a>>,
     from: EntryId,
     to: EntryId,
 }
 
 impl<'a> EntryRangeBack<'a> {
-    /// Finds the entries of a block. They can be read forwards only.
+    /// Makes `block` the current block and records the position of each entry, because entries can
+    /// only be decoded forwards.
     fn enter(&mut self, block: Option<&'a EntryBlock>) {
         self.block = block;
         let Some(block) = block else { return };

@@ -1,24 +1,26 @@
-//! An ordered map that clones share.
+//! An ordered copy-on-write map.
 
 use super::tree::{Probe, SharedTree, TreeBlock};
 use crate::SMALL_BLOCKS;
 use crate::item::class;
 
-/// A block with so many rows is split.
+/// The row count at which a block splits.
 const ROWS: usize = if SMALL_BLOCKS { 8 } else { 64 };
 
-/// The map. Memory that keys and values hold elsewhere is not counted in [`SharedMap::bytes`].
+/// An ordered map whose clones share blocks. [`SharedMap::bytes`] excludes heap memory owned by the
+/// keys and values.
 #[derive(Clone)]
 pub(super) struct SharedMap<K: Ord + Clone, V: Clone> {
     tree: SharedTree<MapRows<K, V>>,
     len: usize,
 }
 
-/// A block: keys with their values, in order.
+/// A block of key-value rows, sorted by key.
 #[derive(Clone)]
 struct MapRows<K, V> {
     rows: Vec<(K, V)>,
-    /// Where the last row was added, and whether it was added behind the one before.
+    /// The index of the most recently inserted row. `in_order` is set if it directly followed the
+    /// row inserted before it.
     added: u16,
     in_order: bool,
 }
@@ -30,37 +32,37 @@ impl<K: Ord + Clone, V: Clone> Default for SharedMap<K, V> {
 }
 
 impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
-    /// How many rows there are.
+    /// Returns the number of rows.
     #[inline]
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// The memory held.
+    /// Returns the memory usage in bytes.
     #[inline]
     pub(super) fn bytes(&self) -> usize {
         self.tree.bytes()
     }
 
-    /// The value of a key.
+    /// Returns the value for `key`.
     #[inline]
     pub(super) fn get(&self, key: &impl Probe<K>) -> Option<&V> {
         self.row(key).map(|(_, value)| value)
     }
 
-    /// The row of a key.
+    /// Returns the stored key and value for `key`.
     #[inline]
     pub(super) fn row(&self, key: &impl Probe<K>) -> Option<&(K, V)> {
         let block = self.tree.find(key)?;
         block.find(key).ok().and_then(|at| block.rows.get(at))
     }
 
-    /// The last row.
+    /// Returns the row with the largest key.
     pub(super) fn last(&self) -> Option<&(K, V)> {
         self.tree.last()?.rows.last()
     }
 
-    /// The last row before a key.
+    /// Returns the last row whose key is less than `key`.
     pub(super) fn before(&self, key: &impl Probe<K>) -> Option<&(K, V)> {
         let block = self.tree.find(key)?;
         let (Ok(at) | Err(at)) = block.find(key);
@@ -70,7 +72,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         }
     }
 
-    /// The rows from a key on.
+    /// Returns the rows whose key is at least `key`, in order.
     pub(super) fn from<'a>(&'a self, key: &impl Probe<K>) -> MapRowsFrom<'a, K, V> {
         let block = self.tree.find(key);
         let rows = block.map_or(&[][..], |block| {
@@ -80,19 +82,19 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         MapRowsFrom { tree: &self.tree, last: block.and_then(|block| block.rows.last()), rows }
     }
 
-    /// All rows.
+    /// Returns all rows in key order.
     pub(super) fn iter(&self) -> MapRowsFrom<'_, K, V> {
         let rows = self.tree.first().map_or(&[][..], |block| &block.rows);
         MapRowsFrom { tree: &self.tree, last: rows.last(), rows }
     }
 
-    /// The rows of the first block at a place or behind it, and its place.
+    /// Returns the position and rows of the first block at or after the tree position `place`.
     pub(super) fn rows_from(&self, place: u64) -> Option<(u64, &[(K, V)])> {
         let (place, block) = self.tree.block_from(place)?;
         Some((place, &block.rows))
     }
 
-    /// Sets the value of a key. Returns the one that it had.
+    /// Sets the value for `key` and returns the previous value.
     pub(super) fn insert(&mut self, key: K, value: V) -> Option<V> {
         if self.len == 0 {
             self.tree.push(MapRows { rows: vec![(key, value)], added: 0, in_order: false });
@@ -104,13 +106,13 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         old
     }
 
-    /// Changes the value of a key, if it has one.
+    /// Applies `change` to the value for `key`, if the key exists.
     pub(super) fn edit<R>(
         &mut self,
         key: &impl Probe<K>,
         change: impl FnOnce(&mut V) -> R,
     ) -> Option<R> {
-        // What is shared is copied only if there is something to change.
+        // Look the key up first, to avoid copying shared nodes when it is absent.
         self.get(key)?;
         self.tree.edit(key, |block| {
             let at = block.find(key).ok()?;
@@ -118,7 +120,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         })?
     }
 
-    /// Removes a key. Returns its value.
+    /// Removes `key` and returns its value.
     pub(super) fn remove(&mut self, key: &impl Probe<K>) -> Option<V> {
         self.get(key)?;
         let (_, value) = self.tree.edit(key, |block| {
@@ -132,7 +134,8 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         Some(value)
     }
 
-    /// Removes the rows from a key on whose keys are `inside` a run. Returns their number.
+    /// Removes consecutive rows starting at `from`, as long as their keys satisfy `inside`. Returns
+    /// the number removed.
     pub(super) fn remove_run(
         &mut self,
         from: &impl Probe<K>,
@@ -154,12 +157,12 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         before - self.len
     }
 
-    /// Frees at most so many blocks; says whether any are left.
+    /// Frees at most `blocks` blocks and deducts them from that budget. Returns whether any remain.
     pub(super) fn shrink(&mut self, blocks: &mut usize) -> bool {
         self.tree.shrink(blocks)
     }
 
-    /// Asserts what must hold.
+    /// Asserts the map's invariants.
     #[cfg(test)]
     pub(super) fn check(&self) {
         let blocks = self.tree.check();
@@ -187,7 +190,7 @@ impl<K: Ord, V> MapRows<K, V> {
         }
     }
 
-    /// Gives memory back once half of it is unused.
+    /// Releases excess capacity if the block is at most half full.
     fn fit(&mut self) {
         let len = self.rows.len();
         if len > 0 && len <= self.rows.capacity() / 2 {
@@ -214,7 +217,8 @@ impl<K: Ord + Clone, V: Clone> TreeBlock for MapRows<K, V> {
         class(self.rows.capacity() * size_of::<(K, V)>())
     }
 
-    /// MapRows that come in order fill their block: the cut is where the next one would be.
+    /// Splits a full block in the middle, or at the insertion point if rows are arriving in order,
+    /// so that sequential inserts leave full blocks.
     fn split(&mut self) -> Option<Self> {
         if self.rows.len() < ROWS {
             return None;
@@ -230,7 +234,7 @@ impl<K: Ord + Clone, V: Clone> TreeBlock for MapRows<K, V> {
         Some(MapRows { rows, added, in_order: false })
     }
 
-    fn joins(&self, next: &Self) -> bool {
+    fn should_join(&self, next: &Self) -> bool {
         self.rows.len() + next.rows.len() <= ROWS / 2
     }
 
@@ -240,10 +244,11 @@ impl<K: Ord + Clone, V: Clone> TreeBlock for MapRows<K, V> {
     }
 }
 
-/// The rows of a map from a key on.
+/// An iterator over a map's rows in key order.
 pub(super) struct MapRowsFrom<'a, K: Ord + Clone, V: Clone> {
     tree: &'a SharedTree<MapRows<K, V>>,
-    /// Those of the present block that are left, and the last one of it.
+    /// The remaining rows of the current block. `last` is that block's last row, whose key is used
+    /// to find the next block.
     rows: &'a [(K, V)],
     last: Option<&'a (K, V)>,
 }

@@ -1,18 +1,21 @@
-//! A stream in pieces of bounded size: for snapshots, backups and other nodes.
+//! Serialisation of a stream in pieces of bounded size, for snapshots, backups and transfer to
+//! other nodes.
 //!
-//! A piece is a row of parts. Each has a mark and is about what one block of the stream holds:
+//! A piece is a sequence of parts. Each part starts with a type tag and corresponds roughly to one
+//! block:
 //!
 //! ```text
-//! 0 what is remembered: last id, greatest removed id, entries added, 0 if it has no groups
-//! 1 groups      number of rows | name, last delivered id, whether and how much it has read | ..
-//! 2 consumers   number of rows | number, group, name, seen | ..
-//! 3 pending     group | number of rows | consumer, id, time, count | ..
-//! 4 a block of entries
+//! 0 metadata    last id, largest deleted id, entries added, 0 if there are no groups
+//! 1 groups      row count | name, last delivered id, optional entries-read counter | ..
+//! 2 consumers   row count | number, group, name, seen time | ..
+//! 3 pending     group | row count | consumer, id, time, count | ..
+//! 4 entries     one block
 //! ```
 //!
-//! They come in this order, so each names only what was there before, and can be checked at once.
-//! Groups get new numbers. Counters and times that are out of range are clamped, not rejected, so the
-//! decoded stream satisfies the same invariants as one that commands built.
+//! Parts appear in this order, so each refers only to earlier parts and can be validated
+//! immediately. Decoding renumbers the groups. Counters and times that are out of range are
+//! clamped, not rejected, so the decoded stream satisfies the same invariants as one that commands
+//! built.
 
 use super::block::EntryBlock;
 use super::group::{Consumer, ConsumerGroup, ConsumerNumber, Delivery, Groups, Name};
@@ -20,22 +23,23 @@ use super::{COUNTER_MAX, EntryId, Stream};
 use crate::varint::{put_bytes, put_varint, take_bytes, take_varint};
 use quorate_base::ids::Millis;
 
-/// A position is a mark above a place in the tree that has the blocks.
-const PLACE_BITS: u32 = 60;
-const PLACE: u64 = (1 << PLACE_BITS) - 1;
+/// The number of low bits of a piece position that store the block's position in its tree. The high
+/// bits store the part's type tag.
+const POSITION_BITS: u32 = 60;
+const POSITION_MASK: u64 = (1 << POSITION_BITS) - 1;
 
-/// The marks of parts.
-const FACTS: u64 = 0;
+/// The type tags of the parts.
+const METADATA: u64 = 0;
 const GROUPS: u64 = 1;
 const CONSUMERS: u64 = 2;
 const PENDING: u64 = 3;
 const ENTRIES: u64 = 4;
 
-const CUT: &str = "a piece that is cut off";
+const TRUNCATED: &str = "a piece that is cut off";
 
-/// What a part is about.
+/// The content of one serialised part.
 enum StreamPart<'a> {
-    Facts,
+    Metadata,
     Groups(&'a [(Name, ConsumerGroup)]),
     Consumers(&'a [(u64, Consumer)]),
     Pending(&'a [((u64, EntryId), Delivery)]),
@@ -43,10 +47,11 @@ enum StreamPart<'a> {
 }
 
 impl Stream {
-    /// Appends some of the stream to `out`, from the position `at` on (0 at the beginning), about
-    /// `budget` bytes and at least one part. Returns the next position, or `None` at the end.
+    /// Serialises a piece of the stream: appends about `budget` bytes, and at least one part, to
+    /// `out`. Starts at position `at`, which is 0 for the first piece. Returns the next position,
+    /// or `None` at the end.
     ///
-    /// The stream must not be changed between two pieces: pieces are taken of a clone.
+    /// The stream must not change between pieces, so call this on a clone.
     pub fn piece(&self, at: u64, budget: usize, out: &mut Vec<u8>) -> Option<u64> {
         let end = out.len().saturating_add(budget);
         let (mut at, mut part) = self.part_from(at)?;
@@ -59,13 +64,13 @@ impl Stream {
         }
     }
 
-    /// The first part at a position or behind it, and its position.
+    /// Returns the first part at or after position `at`, and that part's position.
     fn part_from(&self, at: u64) -> Option<(u64, StreamPart<'_>)> {
-        let (mut mark, mut place) = (at >> PLACE_BITS, at & PLACE);
+        let (mut mark, mut place) = (at >> POSITION_BITS, at & POSITION_MASK);
         loop {
             let groups = self.groups.as_deref();
             let found = match mark {
-                FACTS => (place == 0).then_some((0, StreamPart::Facts)),
+                METADATA => (place == 0).then_some((0, StreamPart::Metadata)),
                 GROUPS => groups
                     .and_then(|groups| groups.groups.rows_from(place))
                     .map(|(place, rows)| (place, StreamPart::Groups(rows))),
@@ -82,7 +87,7 @@ impl Stream {
                 _ => return None,
             };
             if let Some((place, part)) = found {
-                return Some((mark << PLACE_BITS | place, part));
+                return Some((mark << POSITION_BITS | place, part));
             }
             (mark, place) = (mark + 1, 0);
         }
@@ -90,8 +95,8 @@ impl Stream {
 
     fn put_part(&self, part: StreamPart<'_>, out: &mut Vec<u8>) {
         match part {
-            StreamPart::Facts => {
-                put_varint(out, FACTS);
+            StreamPart::Metadata => {
+                put_varint(out, METADATA);
                 put_id(out, self.log.last_id());
                 put_id(out, self.log.max_removed_id());
                 put_varint(out, self.log.added());
@@ -138,13 +143,14 @@ impl Stream {
         }
     }
 
-    /// The name of a consumer's group.
+    /// Returns the name of the group that a consumer belongs to.
     fn group_of(&self, ConsumerNumber(number): ConsumerNumber) -> &[u8] {
         let consumer = self.groups.as_ref().and_then(|groups| groups.consumers.get(&number));
         consumer.map_or(b"", |consumer| &consumer.group)
     }
 
-    /// How far a stream is that is being made of pieces: each of them makes the number greater.
+    /// Returns a progress counter for a stream that is being rebuilt from pieces. Each piece
+    /// increases it.
     pub fn progress(&self) -> u64 {
         let begun = self.log.last_id() > EntryId::MIN || self.groups.is_some();
         let rows =
@@ -153,14 +159,14 @@ impl Stream {
         (usize::from(begun) + rows + self.log.len()) as u64
     }
 
-    /// Adds what a piece holds. Pieces come in their order, the first to a new stream. Bytes that are
-    /// no piece, or not the next one, are refused, and what was made of them is of no use.
+    /// Decodes a piece into the stream. Pieces must be applied in order, starting with a new
+    /// stream. Rejects invalid or out-of-order pieces, after which the stream must be discarded.
     pub fn take(&mut self, piece: &[u8]) -> Result<(), &'static str> {
         let mut rest = piece;
         while !rest.is_empty() {
-            let mark = take_varint(&mut rest).ok_or(CUT)?;
+            let mark = take_varint(&mut rest).ok_or(TRUNCATED)?;
             match mark {
-                FACTS => self.take_facts(&mut rest)?,
+                METADATA => self.take_metadata(&mut rest)?,
                 ENTRIES => self.log.push(EntryBlock::take(&mut rest)?)?,
                 GROUPS | CONSUMERS | PENDING => {
                     if !self.log.is_empty() {
@@ -179,14 +185,14 @@ impl Stream {
         Ok(())
     }
 
-    fn take_facts(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
+    fn take_metadata(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
         if !self.log.is_empty() || self.log.last_id() != EntryId::MIN || self.groups.is_some() {
             return Err("a second beginning");
         }
-        let last = EntryId::take(rest).ok_or(CUT)?;
-        let removed = EntryId::take(rest).ok_or(CUT)?;
-        self.log.set_ids(last, removed, take_varint(rest).ok_or(CUT)?);
-        if take_varint(rest).ok_or(CUT)? > 0 {
+        let last = EntryId::take(rest).ok_or(TRUNCATED)?;
+        let removed = EntryId::take(rest).ok_or(TRUNCATED)?;
+        self.log.set_ids(last, removed, take_varint(rest).ok_or(TRUNCATED)?);
+        if take_varint(rest).ok_or(TRUNCATED)? > 0 {
             self.groups = Some(Box::default());
         }
         Ok(())
@@ -195,19 +201,20 @@ impl Stream {
 
 impl Groups {
     fn take_groups(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
-        let rows = take_varint(rest).ok_or(CUT)?;
+        let rows = take_varint(rest).ok_or(TRUNCATED)?;
         (0..rows).try_for_each(|_| self.take_group(rest))
     }
 
     fn take_consumers(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
-        let rows = take_varint(rest).ok_or(CUT)?;
+        let rows = take_varint(rest).ok_or(TRUNCATED)?;
         (0..rows).try_for_each(|_| self.take_consumer(rest))
     }
 
     fn take_group(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
-        let name = take_bytes(rest).ok_or(CUT)?;
-        let last = EntryId::take(rest).ok_or(CUT)?;
-        let read = match (take_varint(rest).ok_or(CUT)?, take_varint(rest).ok_or(CUT)?) {
+        let name = take_bytes(rest).ok_or(TRUNCATED)?;
+        let last = EntryId::take(rest).ok_or(TRUNCATED)?;
+        let read = match (take_varint(rest).ok_or(TRUNCATED)?, take_varint(rest).ok_or(TRUNCATED)?)
+        {
             (0, 0) => None,
             (1, read) => Some(read.min(COUNTER_MAX)),
             _ => return Err("a group that has read and has not"),
@@ -220,9 +227,9 @@ impl Groups {
     }
 
     fn take_consumer(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
-        let number = take_varint(rest).ok_or(CUT)?;
-        let group = take_bytes(rest).ok_or(CUT)?;
-        let name = take_bytes(rest).ok_or(CUT)?;
+        let number = take_varint(rest).ok_or(TRUNCATED)?;
+        let group = take_bytes(rest).ok_or(TRUNCATED)?;
+        let name = take_bytes(rest).ok_or(TRUNCATED)?;
         let seen = take_time(rest)?;
         let (group, facts) = self.groups.row(&group).ok_or("a consumer of no group")?;
         let (group, facts) = (group.clone(), *facts);
@@ -240,16 +247,16 @@ impl Groups {
     }
 
     fn take_pending(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
-        let name = take_bytes(rest).ok_or(CUT)?;
-        let rows = take_varint(rest).ok_or(CUT)?;
+        let name = take_bytes(rest).ok_or(TRUNCATED)?;
+        let rows = take_varint(rest).ok_or(TRUNCATED)?;
         let group = self.get(name).ok_or("entries pending for no group")?;
-        let number = group.facts().number;
+        let number = group.state().number;
         let mut before = group.last_pending().map(|entry| entry.id);
         for _ in 0..rows {
-            let consumer = ConsumerNumber(take_varint(rest).ok_or(CUT)?);
-            let id = EntryId::take(rest).ok_or(CUT)?;
+            let consumer = ConsumerNumber(take_varint(rest).ok_or(TRUNCATED)?);
+            let id = EntryId::take(rest).ok_or(TRUNCATED)?;
             let time = take_time(rest)?;
-            let count = take_varint(rest).ok_or(CUT)?;
+            let count = take_varint(rest).ok_or(TRUNCATED)?;
             if self.consumers.get(&consumer.0).is_none_or(|owner| *owner.group != *name) {
                 return Err("an entry pending for no consumer of its group");
             }
@@ -257,7 +264,7 @@ impl Groups {
                 return Err("pending entries out of order");
             }
             before = Some(id);
-            self.note(number, id, Delivery { consumer, time, count });
+            self.record_delivery(number, id, Delivery { consumer, time, count });
         }
         self.groups.edit(&name, |group| group.pending += rows as usize);
         Ok(())
@@ -265,7 +272,7 @@ impl Groups {
 }
 
 fn take_time(rest: &mut &[u8]) -> Result<Millis, &'static str> {
-    Ok(Millis(take_varint(rest).ok_or(CUT)?).min(Millis::LATEST))
+    Ok(Millis(take_varint(rest).ok_or(TRUNCATED)?).min(Millis::LATEST))
 }
 
 fn put_id(out: &mut Vec<u8>, id: EntryId) {

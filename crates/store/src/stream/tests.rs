@@ -1,4 +1,5 @@
-//! Streams against a plain model, with clones taken at any moment, and pieces that are none.
+//! Tests of streams against a simple model, with clones taken at random points and with corrupt
+//! pieces.
 
 use super::*;
 use proptest::collection::vec;
@@ -16,7 +17,7 @@ struct GroupModel {
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Plain {
+struct StreamModel {
     entries: BTreeMap<EntryId, Row>,
     last: EntryId,
     removed: EntryId,
@@ -36,12 +37,12 @@ fn fields(row: &Row) -> impl Iterator<Item = (&[u8], &[u8])> + Clone {
     row.iter().map(|(name, value)| (name.as_slice(), value.as_slice()))
 }
 
-/// All that a stream holds.
-fn content(stream: &Stream) -> Plain {
+/// Converts the stream's full contents to a model.
+fn content(stream: &Stream) -> StreamModel {
     let log = stream.log();
     let everything = log.range(EntryId::MIN, EntryId::MAX);
     let groups = stream.groups().map(|group| {
-        let facts = group.facts();
+        let facts = group.state();
         let consumers = group.consumers().map(|c| (c.name().to_vec(), c.seen().0)).collect();
         let pending = group.pending(EntryId::MIN).map(|PendingEntry { id, delivery }| {
             let name = group.consumer_name(delivery.consumer).to_vec();
@@ -53,7 +54,7 @@ fn content(stream: &Stream) -> Plain {
             GroupModel { last: facts.last, read: facts.read, consumers, pending },
         )
     });
-    Plain {
+    StreamModel {
         entries: everything.map(|entry| (entry.id, row(entry.fields))).collect(),
         last: log.last_id(),
         removed: log.max_removed_id(),
@@ -93,42 +94,42 @@ fn assemble(pieces: &[Vec<u8>]) -> Result<Stream, &'static str> {
 }
 
 #[derive(Clone, Debug)]
-enum Act {
-    /// So many entries, by so many ms apart, of this kind.
+enum StreamOp {
+    /// Appends entries: the count, the interval in milliseconds and the field layout.
     Append(u8, u64, u8),
     Remove(prop::sample::Index),
     Trim(Trim, bool, u64),
-    /// Trims to a part of the stream.
-    Cut(prop::sample::Index, bool),
+    /// Trims with `MINID` at the id of an existing entry.
+    TrimToEntry(prop::sample::Index, bool),
     Create(u8, bool),
     Destroy(u8),
     Consumer(u8, u8),
-    Dismiss(u8, u8),
+    RemoveConsumer(u8, u8),
     /// Delivers the next entries.
     Deliver(u8, u8, u8),
-    /// Gives a pending entry, or any, to a consumer.
+    /// Assigns an id, which may not be pending yet, to a consumer.
     Claim(u8, u8, prop::sample::Index),
     Acknowledge(u8, prop::sample::Index, u8),
     Clone,
 }
 
-fn acts() -> impl Strategy<Value = Act> {
+fn acts() -> impl Strategy<Value = StreamOp> {
     let index = any::<prop::sample::Index>;
     prop_oneof![
         8 => (1..120u8, prop_oneof![0..3u64, 0..100_000u64], 0..4u8)
-            .prop_map(|(n, apart, kind)| Act::Append(n, apart, kind)),
-        6 => index().prop_map(Act::Remove),
+            .prop_map(|(n, apart, kind)| StreamOp::Append(n, apart, kind)),
+        6 => index().prop_map(StreamOp::Remove),
         1 => (0..300u64, any::<bool>(), 0..300u64)
-            .prop_map(|(most, exact, limit)| Act::Trim(Trim::MaxLen(most), exact, limit)),
-        2 => (index(), any::<bool>()).prop_map(|(at, exact)| Act::Cut(at, exact)),
-        3 => (0..4u8, any::<bool>()).prop_map(|(name, end)| Act::Create(name, end)),
-        1 => (0..4u8).prop_map(Act::Destroy),
-        2 => (0..4u8, 0..40u8).prop_map(|(group, name)| Act::Consumer(group, name)),
-        2 => (0..4u8, 0..40u8).prop_map(|(group, name)| Act::Dismiss(group, name)),
-        8 => (0..4u8, 0..40u8, 1..60u8).prop_map(|(g, name, n)| Act::Deliver(g, name, n)),
-        4 => (0..4u8, 0..40u8, index()).prop_map(|(g, name, at)| Act::Claim(g, name, at)),
-        6 => (0..4u8, index(), 1..40u8).prop_map(|(g, at, n)| Act::Acknowledge(g, at, n)),
-        3 => Just(Act::Clone),
+            .prop_map(|(most, exact, limit)| StreamOp::Trim(Trim::MaxLen(most), exact, limit)),
+        2 => (index(), any::<bool>()).prop_map(|(at, exact)| StreamOp::TrimToEntry(at, exact)),
+        3 => (0..4u8, any::<bool>()).prop_map(|(name, end)| StreamOp::Create(name, end)),
+        1 => (0..4u8).prop_map(StreamOp::Destroy),
+        2 => (0..4u8, 0..40u8).prop_map(|(group, name)| StreamOp::Consumer(group, name)),
+        2 => (0..4u8, 0..40u8).prop_map(|(group, name)| StreamOp::RemoveConsumer(group, name)),
+        8 => (0..4u8, 0..40u8, 1..60u8).prop_map(|(g, name, n)| StreamOp::Deliver(g, name, n)),
+        4 => (0..4u8, 0..40u8, index()).prop_map(|(g, name, at)| StreamOp::Claim(g, name, at)),
+        6 => (0..4u8, index(), 1..40u8).prop_map(|(g, at, n)| StreamOp::Acknowledge(g, at, n)),
+        3 => Just(StreamOp::Clone),
     ]
 }
 
@@ -142,11 +143,11 @@ fn fields_of(kind: u8, number: u64) -> Row {
     }
 }
 
-/// Does the same to a stream and its model.
-fn act(stream: &mut Stream, plain: &mut Plain, now: u64, act: &Act) {
+/// Applies one operation to both the stream and its model.
+fn act(stream: &mut Stream, plain: &mut StreamModel, now: u64, act: &StreamOp) {
     let time = Millis(now);
     match act {
-        Act::Append(number, apart, kind) => {
+        StreamOp::Append(number, apart, kind) => {
             for _ in 0..*number {
                 let next = match apart {
                     0 => plain.last.next().unwrap(),
@@ -160,19 +161,19 @@ fn act(stream: &mut Stream, plain: &mut Plain, now: u64, act: &Act) {
                 plain.added += 1;
             }
         }
-        Act::Remove(index) => {
+        StreamOp::Remove(index) => {
             let Some(id) = pick(plain.entries.keys(), index) else { return };
             assert!(stream.log_mut().remove(id));
             assert!(!stream.log_mut().remove(id));
             plain.entries.remove(&id);
             plain.removed = plain.removed.max(id);
         }
-        Act::Trim(keep, exact, limit) => trim(stream, plain, *keep, *exact, *limit),
-        Act::Cut(index, exact) => {
+        StreamOp::Trim(keep, exact, limit) => trim(stream, plain, *keep, *exact, *limit),
+        StreamOp::TrimToEntry(index, exact) => {
             let Some(id) = pick(plain.entries.keys(), index) else { return };
             trim(stream, plain, Trim::MinId(id), *exact, 0);
         }
-        Act::Create(name, end) => {
+        StreamOp::Create(name, end) => {
             let name = vec![*name; usize::from(*name)];
             let (last, read) =
                 if *end { (plain.last, Some(plain.added)) } else { (EntryId::MIN, None) };
@@ -181,19 +182,19 @@ fn act(stream: &mut Stream, plain: &mut Plain, now: u64, act: &Act) {
             let group = GroupModel { last, read, ..GroupModel::default() };
             plain.groups.entry(name).or_insert(group);
         }
-        Act::Destroy(name) => {
+        StreamOp::Destroy(name) => {
             let name = vec![*name; usize::from(*name)];
             assert_eq!(stream.destroy_group(&name), plain.groups.remove(&name).is_some());
         }
-        Act::Consumer(group, name) => with(stream, plain, *group, |group, model| {
+        StreamOp::Consumer(group, name) => with(stream, plain, *group, |group, model| {
             let name = [*name];
             let known = model.consumers.contains_key(&name[..]);
             let (number, new) = group.add_consumer(&name, time);
             assert_eq!(new, !known);
-            group.see(number, time);
+            group.touch_consumer(number, time);
             model.consumers.insert(name.to_vec(), now);
         }),
-        Act::Dismiss(group, name) => with(stream, plain, *group, |group, model| {
+        StreamOp::RemoveConsumer(group, name) => with(stream, plain, *group, |group, model| {
             let name = [*name];
             let known = model.consumers.remove(&name[..]).is_some();
             let before = model.pending.len();
@@ -201,23 +202,23 @@ fn act(stream: &mut Stream, plain: &mut Plain, now: u64, act: &Act) {
             let removed = known.then_some(before - model.pending.len());
             assert_eq!(group.remove_consumer(&name), removed);
         }),
-        Act::Deliver(group, name, number) => with(stream, plain, *group, |group, model| {
+        StreamOp::Deliver(group, name, number) => with(stream, plain, *group, |group, model| {
             let name = [*name];
             let (consumer, new) = group.add_consumer(&name, time);
             if new {
                 model.consumers.insert(name.to_vec(), now);
             }
             let log = group.log;
-            let from = group.as_ref().facts().last.next().unwrap();
+            let from = group.as_ref().state().last.next().unwrap();
             for entry in log.range(from, EntryId::MAX).take(usize::from(*number)) {
                 group.advance(entry.id);
                 group.deliver(entry.id, Delivery { consumer, time, count: 1 });
                 model.last = entry.id;
                 model.pending.insert(entry.id, (name.to_vec(), now, 1));
             }
-            model.read = group.as_ref().facts().read;
+            model.read = group.as_ref().state().read;
         }),
-        Act::Claim(group, name, index) => with(stream, plain, *group, |group, model| {
+        StreamOp::Claim(group, name, index) => with(stream, plain, *group, |group, model| {
             let name = [*name];
             let known = model.pending.keys().chain([&EntryId::MAX]);
             let Some(id) = pick(known, index) else { return };
@@ -227,15 +228,17 @@ fn act(stream: &mut Stream, plain: &mut Plain, now: u64, act: &Act) {
             let known = model.pending.insert(id, (name.to_vec(), now, count));
             assert_eq!(known.map_or(1, |(.., count)| count + 1), count);
         }),
-        Act::Acknowledge(group, index, number) => with(stream, plain, *group, |group, model| {
-            for _ in 0..*number {
-                let Some(id) = pick(model.pending.keys(), index) else { return };
-                assert!(group.acknowledge(id));
-                assert!(!group.acknowledge(id));
-                model.pending.remove(&id);
-            }
-        }),
-        Act::Clone => {}
+        StreamOp::Acknowledge(group, index, number) => {
+            with(stream, plain, *group, |group, model| {
+                for _ in 0..*number {
+                    let Some(id) = pick(model.pending.keys(), index) else { return };
+                    assert!(group.acknowledge(id));
+                    assert!(!group.acknowledge(id));
+                    model.pending.remove(&id);
+                }
+            })
+        }
+        StreamOp::Clone => {}
     }
 }
 
@@ -249,7 +252,7 @@ impl<'a, I: Iterator<Item = &'a EntryId>> ExactSizeOrNot<'a> for I {}
 
 fn with(
     stream: &mut Stream,
-    plain: &mut Plain,
+    plain: &mut StreamModel,
     name: u8,
     edit: impl FnOnce(&mut GroupMut<'_>, &mut GroupModel),
 ) {
@@ -260,7 +263,7 @@ fn with(
     assert_eq!(edited.is_some(), known);
 }
 
-fn trim(stream: &mut Stream, plain: &mut Plain, keep: Trim, exact: bool, limit: u64) {
+fn trim(stream: &mut Stream, plain: &mut StreamModel, keep: Trim, exact: bool, limit: u64) {
     let before = stream.len();
     let removed = stream.log_mut().trim(keep, exact, limit) as usize;
     assert_eq!(before - removed, stream.len());
@@ -283,11 +286,11 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_stream_is_its_model_and_so_are_its_clones(acts in vec(acts(), 1..60)) {
-        let (mut stream, mut plain) = (Stream::new(), Plain::default());
+    fn stream_and_clones_match_model(acts in vec(acts(), 1..60)) {
+        let (mut stream, mut plain) = (Stream::new(), StreamModel::default());
         let mut clones = Vec::new();
         for (now, next) in acts.iter().enumerate() {
-            if let Act::Clone = next {
+            if let StreamOp::Clone = next {
                 clones.push((stream.clone(), plain.clone()));
             }
             act(&mut stream, &mut plain, now as u64, next);
@@ -298,9 +301,9 @@ proptest! {
         for (stream, plain) in &clones {
             prop_assert_eq!(&content(stream), plain);
         }
-        // Each can be changed further without the others noticing, and be freed.
+        // Each clone can be modified and freed without affecting the others.
         for (stream, plain) in &mut clones {
-            act(stream, plain, 99, &Act::Append(3, 1, 0));
+            act(stream, plain, 99, &StreamOp::Append(3, 1, 0));
             check(stream);
             prop_assert_eq!(&content(stream), plain);
         }
@@ -315,23 +318,23 @@ proptest! {
 
     #[test]
     fn a_known_lag_is_the_number_of_undelivered_entries(acts in vec(acts(), 1..40)) {
-        let (mut stream, mut plain) = (Stream::new(), Plain::default());
+        let (mut stream, mut plain) = (Stream::new(), StreamModel::default());
         for next in &acts {
             act(&mut stream, &mut plain, 0, next);
             for group in stream.groups() {
-                let undelivered = plain.entries.keys().filter(|id| **id > group.facts().last).count();
-                let lag = stream.log().lag(group.facts());
+                let undelivered = plain.entries.keys().filter(|id| **id > group.state().last).count();
+                let lag = stream.log().lag(group.state());
                 prop_assert!(lag.is_none_or(|lag| lag == undelivered as i64), "{lag:?}, not {undelivered}");
             }
         }
     }
 
     #[test]
-    fn ranges_are_those_of_the_model(
+    fn ranges_match_model(
         acts in vec(acts(), 1..20),
         ends in vec((any::<prop::sample::Index>(), any::<prop::sample::Index>(), 0..3u64), 10),
     ) {
-        let (mut stream, mut plain) = (Stream::new(), Plain::default());
+        let (mut stream, mut plain) = (Stream::new(), StreamModel::default());
         for next in &acts {
             act(&mut stream, &mut plain, 0, next);
         }
@@ -361,8 +364,8 @@ proptest! {
     }
 
     #[test]
-    fn pieces_make_the_same_stream(acts in vec(acts(), 1..40), budget in 1..20_000usize) {
-        let (mut stream, mut plain) = (Stream::new(), Plain::default());
+    fn pieces_round_trip(acts in vec(acts(), 1..40), budget in 1..20_000usize) {
+        let (mut stream, mut plain) = (Stream::new(), StreamModel::default());
         for next in &acts {
             act(&mut stream, &mut plain, 7, next);
         }
@@ -370,7 +373,7 @@ proptest! {
         check(&copy);
         prop_assert_eq!(&content(&copy), &plain);
         prop_assert_eq!(described(&copy), described(&stream));
-        // Blocks begin where they began, so that later trims remove the same.
+        // Block boundaries are preserved, so later approximate trims remove the same entries.
         for most in [stream.len() * 2 / 3, stream.len() / 3] {
             let keep = Trim::MaxLen(most as u64);
             let removed = stream.log_mut().trim(keep, false, 0);
@@ -379,13 +382,13 @@ proptest! {
     }
 
     #[test]
-    fn damaged_pieces_are_refused_or_harmless(
+    fn corrupt_pieces_are_rejected_or_consistent(
         acts in vec(acts(), 1..12),
         at in any::<prop::sample::Index>(),
         bit in 0..8u32,
         cut in any::<prop::sample::Index>(),
     ) {
-        let (mut stream, mut plain) = (Stream::new(), Plain::default());
+        let (mut stream, mut plain) = (Stream::new(), StreamModel::default());
         for next in &acts {
             act(&mut stream, &mut plain, 7, next);
         }
@@ -394,12 +397,12 @@ proptest! {
         damaged[at.index(whole.len())] ^= 1 << bit;
         for bytes in [damaged, whole[..cut.index(whole.len())].to_vec()] {
             if let Ok(mut stream) = assemble(&[bytes]) {
-                // It is another stream, but one that holds together.
+                // The decoded stream may differ from the original, but must be consistent.
                 check(&stream);
                 let mut plain = content(&stream);
                 prop_assert_eq!(plain.entries.len(), stream.len());
                 if plain.last.ms < u64::MAX / 2 && plain.added < u64::MAX / 2 {
-                    act(&mut stream, &mut plain, 9, &Act::Append(2, 1, 1));
+                    act(&mut stream, &mut plain, 9, &StreamOp::Append(2, 1, 1));
                     prop_assert_eq!(content(&stream), plain);
                 }
             }
@@ -408,9 +411,10 @@ proptest! {
 }
 
 #[test]
-fn a_piece_comes_once_and_in_its_order() {
-    let (mut stream, mut plain) = (Stream::new(), Plain::default());
-    let first = [Act::Append(250, 1, 0), Act::Create(1, false), Act::Deliver(1, 1, 50)];
+fn duplicate_or_reordered_pieces_are_rejected() {
+    let (mut stream, mut plain) = (Stream::new(), StreamModel::default());
+    let first =
+        [StreamOp::Append(250, 1, 0), StreamOp::Create(1, false), StreamOp::Deliver(1, 1, 50)];
     for next in &first {
         act(&mut stream, &mut plain, 0, next);
     }
@@ -429,7 +433,7 @@ fn a_piece_comes_once_and_in_its_order() {
 }
 
 #[test]
-fn whole_blocks_are_trimmed_as_they_were_filled() {
+fn approximate_trim_removes_whole_blocks() {
     let mut stream = Stream::new();
     let value = [(&b"a"[..], &b"1"[..])];
     for ms in 1..=250 {
@@ -489,6 +493,6 @@ fn decoded_counters_are_repaired_and_never_wrap() {
     });
     check(&stream);
     assert_eq!(stream.log().added(), COUNTER_MAX);
-    assert_eq!(stream.group(b"g").unwrap().facts().read, Some(COUNTER_MAX));
+    assert_eq!(stream.group(b"g").unwrap().state().read, Some(COUNTER_MAX));
     assert_eq!(described(&assemble(&pieces(&stream, 1)).unwrap()), described(&stream));
 }

@@ -1,53 +1,55 @@
-//! An ordered tree of blocks that clones share.
+//! An ordered copy-on-write tree of blocks.
 //!
-//! A clone is one pointer. A change copies what is shared on the way from the root to the block that
-//! it concerns, and nothing else: at most a few nodes of [`FANOUT`] children and one block. What a
-//! block is, and what a key is looked up by, is the caller's affair ([`TreeBlock`], [`Probe`]).
+//! A clone copies one pointer. A write copies only the shared nodes on the path from the root to
+//! the affected block: at most a few nodes of [`FANOUT`] children, and one block. The caller
+//! defines the block type ([`TreeBlock`]) and the lookup key types ([`Probe`]).
 //!
-//! All blocks are equally deep. A child's separator is at most the least key below it, and greater
-//! than all keys before it. That of a first child says nothing: whatever is less than the second
-//! separator belongs to the first child.
+//! All blocks are at the same depth. A child's separator is at most the smallest key in its
+//! subtree, and greater than all keys in earlier subtrees. The first child's separator is ignored:
+//! every key less than the second separator belongs to the first child.
 
 use crate::SMALL_BLOCKS;
 use crate::item::class;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-/// The most children of a node. Unit tests have high trees of few blocks.
-const FANOUT: usize = 1 << PLACE_BITS;
-/// Bits of a place in the tree ([`SharedTree::block_from`]) for each level.
-const PLACE_BITS: u32 = if SMALL_BLOCKS { 2 } else { 6 };
+/// The maximum number of children per node. Tests use a small value to get tall trees from few
+/// blocks.
+const FANOUT: usize = 1 << POSITION_BITS;
+/// The number of bits per tree level in a block position (see [`SharedTree::block_from`]).
+const POSITION_BITS: u32 = if SMALL_BLOCKS { 2 } else { 6 };
 
-/// The two counters before what an `Arc` holds.
+/// The size in bytes of the two reference counts in an `Arc` allocation.
 const ARC_COUNTERS: usize = 2 * size_of::<usize>();
 
-/// A run of elements with ascending keys.
+/// A leaf of the tree: a sequence of elements with ascending keys.
 pub(super) trait TreeBlock: Clone {
-    /// What the elements are ordered by.
+    /// The key type that orders the elements.
     type Key: Ord + Clone;
 
-    /// The key of the first element. Not asked of an empty block.
+    /// Returns the key of the first element. Never called on an empty block.
     fn first(&self) -> &Self::Key;
 
-    /// How many elements there are. A block without any is removed.
+    /// Returns the number of elements. The tree removes empty blocks.
     fn len(&self) -> usize;
 
-    /// The memory that the block holds elsewhere.
+    /// Returns the block's heap usage in bytes.
     fn bytes(&self) -> usize;
 
-    /// Takes the upper part off a block that has grown too large.
+    /// Splits off and returns the upper part of the block if it has grown too large.
     fn split(&mut self) -> Option<Self>;
 
-    /// Whether the block and the next one are so small that they should be one.
-    fn joins(&self, next: &Self) -> bool;
+    /// Returns whether this block and `next` are small enough to merge.
+    fn should_join(&self, next: &Self) -> bool;
 
-    /// Adds the elements of the next block.
+    /// Appends the elements of the next block.
     fn join(&mut self, next: &Self);
 }
 
-/// What a key is looked up by: a key, or something with a place among the keys.
+/// A lookup key: either a `K`, or another type that can be compared with one, such as its borrowed
+/// form.
 pub(super) trait Probe<K> {
-    /// How it compares with a key.
+    /// Compares `self` with `key`.
     fn order(&self, key: &K) -> Ordering;
 }
 
@@ -58,7 +60,7 @@ impl<K: Ord> Probe<K> for K {
     }
 }
 
-/// The tree.
+/// An ordered tree of blocks whose clones share nodes.
 #[derive(Clone)]
 pub(super) struct SharedTree<B: TreeBlock> {
     root: Option<Arc<StreamNode<B>>>,
@@ -77,15 +79,15 @@ struct Child<B: TreeBlock> {
     node: Arc<StreamNode<B>>,
 }
 
-/// What a change of a node means to the one above.
-enum Changed<B: TreeBlock> {
-    /// Nothing.
-    Inside,
-    /// It has less than before, and might be joined with a neighbour.
+/// The effect of an edit on a node, which its parent must handle.
+enum EditOutcome<B: TreeBlock> {
+    /// The parent needs no update.
+    Contained,
+    /// The node became smaller and may be mergeable with a sibling.
     Shrunk,
-    /// Nothing is left of it.
+    /// The node became empty and must be removed.
     Emptied,
-    /// This part of it did not fit any more.
+    /// The node split, and the parent must insert this upper part.
     Split(Child<B>),
 }
 
@@ -96,13 +98,13 @@ impl<B: TreeBlock> Default for SharedTree<B> {
 }
 
 impl<B: TreeBlock> SharedTree<B> {
-    /// The memory held. What clones share counts in each of them.
+    /// Returns the memory usage in bytes. Shared memory is counted in full for every clone.
     #[inline]
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The block that has the key if there is one that has it.
+    /// Returns the block whose key range covers `key`, or `None` if the tree is empty.
     #[inline]
     pub(super) fn find(&self, key: &impl Probe<B::Key>) -> Option<&B> {
         let mut node = self.root.as_deref()?;
@@ -114,37 +116,40 @@ impl<B: TreeBlock> SharedTree<B> {
         }
     }
 
-    /// The first block.
+    /// Returns the first block.
     pub(super) fn first(&self) -> Option<&B> {
         self.root.as_deref()?.first()
     }
 
-    /// The last block.
+    /// Returns the last block.
     pub(super) fn last(&self) -> Option<&B> {
         self.root.as_deref()?.last()
     }
 
-    /// The block behind the one that [`SharedTree::find`] finds.
+    /// Returns the block after the one that [`SharedTree::find`] returns for `key`.
     pub(super) fn after(&self, key: &impl Probe<B::Key>) -> Option<&B> {
         self.root.as_deref()?.after(key)
     }
 
-    /// The block before the one that [`SharedTree::find`] finds.
+    /// Returns the block before the one that [`SharedTree::find`] returns for `key`.
     pub(super) fn before(&self, key: &impl Probe<B::Key>) -> Option<&B> {
         self.root.as_deref()?.before(key)
     }
 
-    /// The first block at a place or behind it, and its place. Places are as the blocks' order is,
-    /// and stand for the same blocks while the tree is not changed.
+    /// Returns the first block at or after position `place`, and that block's position.
+    ///
+    /// A position encodes the child indexes on the path to a block. Positions increase in block
+    /// order and stay valid until the tree is modified.
     pub(super) fn block_from(&self, place: u64) -> Option<(u64, &B)> {
         let root = self.root.as_deref()?;
         root.block_from(root.height(), place)
     }
 
-    /// Changes the block that has the key or would have it. Without any block there is no change.
+    /// Applies `change` to the block whose key range covers `key`. Returns `None` if the tree is
+    /// empty.
     ///
-    /// Elements that are added must have their place there: behind the first key of the block, or
-    /// before all others in the first one.
+    /// Any element that `change` adds must belong in that block: after the block's first key, or,
+    /// in the first block only, before all existing keys.
     pub(super) fn edit<R>(
         &mut self,
         key: &impl Probe<B::Key>,
@@ -153,15 +158,15 @@ impl<B: TreeBlock> SharedTree<B> {
         let root = self.root.as_mut()?;
         let (result, changed) = edit(root, key, change, &mut self.bytes);
         match changed {
-            Changed::Inside => {}
-            Changed::Emptied => *self = SharedTree::default(),
-            Changed::Shrunk => self.lower(),
-            Changed::Split(upper) => self.raise(upper),
+            EditOutcome::Contained => {}
+            EditOutcome::Emptied => *self = SharedTree::default(),
+            EditOutcome::Shrunk => self.collapse_root(),
+            EditOutcome::Split(upper) => self.grow_root(upper),
         }
         Some(result)
     }
 
-    /// Adds a block behind all others.
+    /// Appends a block after all existing blocks.
     pub(super) fn push(&mut self, block: B) {
         let separator = block.first().clone();
         let node = StreamNode::Block(block);
@@ -171,22 +176,23 @@ impl<B: TreeBlock> SharedTree<B> {
             None => self.root = Some(child.node),
             Some(root) => {
                 if let Some(rest) = push(root, child, &mut self.bytes) {
-                    self.raise(rest);
+                    self.grow_root(rest);
                 }
             }
         }
     }
 
-    /// Removes the first block, without a copy of it if it is shared.
+    /// Removes the first block, without copying it if it is shared.
     pub(super) fn pop_first(&mut self) {
         let Some(root) = self.root.as_mut() else { return };
         match pop_first(root, &mut self.bytes) {
-            Changed::Emptied => *self = SharedTree::default(),
-            _ => self.lower(),
+            EditOutcome::Emptied => *self = SharedTree::default(),
+            _ => self.collapse_root(),
         }
     }
 
-    /// Frees at most so many blocks; says whether any are left. What clones share is left to them.
+    /// Frees at most `blocks` blocks and deducts them from that budget. Returns whether any remain.
+    /// Subtrees shared with a clone stay allocated until that clone is freed.
     pub(super) fn shrink(&mut self, blocks: &mut usize) -> bool {
         while *blocks > 0 {
             let Some(root) = self.root.take() else { break };
@@ -199,18 +205,18 @@ impl<B: TreeBlock> SharedTree<B> {
         self.root.is_some()
     }
 
-    /// Puts a root above what was one and what did not fit into it.
-    fn raise(&mut self, upper: Child<B>) {
+    /// Adds a level: creates a new root whose children are the old root and `upper`.
+    fn grow_root(&mut self, upper: Child<B>) {
         let Some(lower) = self.root.take() else { return };
-        // The first separator says nothing, so that any will do.
+        // The first separator is ignored, so any key works.
         let lower = Child { separator: upper.separator.clone(), node: lower };
         let node = StreamNode::Inner(vec![lower, upper]);
         self.bytes += node.bytes();
         self.root = Some(Arc::new(node));
     }
 
-    /// Takes roots away that have one child.
-    fn lower(&mut self) {
+    /// Collapses the root while it has only one child.
+    fn collapse_root(&mut self) {
         while let Some(StreamNode::Inner(children)) = self.root.as_deref()
             && let [only] = children.as_slice()
         {
@@ -220,7 +226,7 @@ impl<B: TreeBlock> SharedTree<B> {
         }
     }
 
-    /// Asserts what must hold, and returns the blocks in order.
+    /// Asserts the tree's invariants and returns the blocks in order.
     #[cfg(test)]
     pub(super) fn check(&self) -> Vec<&B> {
         let mut blocks = Vec::new();
@@ -234,16 +240,18 @@ impl<B: TreeBlock> SharedTree<B> {
 }
 
 impl<B: TreeBlock> StreamNode<B> {
-    /// The memory of the node and of a block's content.
+    /// Returns the memory usage of the node in bytes, including its block's contents or its child
+    /// array, but not its descendants.
     fn bytes(&self) -> usize {
-        let own = class(ARC_COUNTERS + size_of::<StreamNode<B>>());
-        own + match self {
-            StreamNode::Block(block) => block.bytes(),
-            StreamNode::Inner(children) => children_bytes(children),
-        }
+        let unshare = class(ARC_COUNTERS + size_of::<StreamNode<B>>());
+        unshare
+            + match self {
+                StreamNode::Block(block) => block.bytes(),
+                StreamNode::Inner(children) => children_bytes(children),
+            }
     }
 
-    /// How many levels of nodes there are down to the blocks.
+    /// Returns the number of levels below this node, which is 0 for a block.
     fn height(&self) -> u32 {
         match self {
             StreamNode::Block(_) => 0,
@@ -286,7 +294,7 @@ impl<B: TreeBlock> StreamNode<B> {
             StreamNode::Block(block) => return (place == 0).then_some((0, block)),
             StreamNode::Inner(children) => children,
         };
-        let shift = PLACE_BITS * (height - 1);
+        let shift = POSITION_BITS * (height - 1);
         let first = usize::try_from(place.checked_shr(shift)?).ok()?;
         let mut below = place & !(u64::MAX << shift);
         for (at, child) in children.iter().enumerate().skip(first) {
@@ -298,10 +306,10 @@ impl<B: TreeBlock> StreamNode<B> {
         None
     }
 
-    /// Whether this node and the next are so small that they should be one.
-    fn joins(&self, next: &StreamNode<B>) -> bool {
+    /// Returns whether this node and `next` are small enough to merge.
+    fn should_join(&self, next: &StreamNode<B>) -> bool {
         match (self, next) {
-            (StreamNode::Block(block), StreamNode::Block(next)) => block.joins(next),
+            (StreamNode::Block(block), StreamNode::Block(next)) => block.should_join(next),
             (StreamNode::Inner(children), StreamNode::Inner(next)) => {
                 children.len() + next.len() <= FANOUT / 2
             }
@@ -339,21 +347,22 @@ impl<B: TreeBlock> StreamNode<B> {
     }
 }
 
-/// The memory of a node's children, without what is below them.
+/// Returns the allocation size of a child array in bytes, excluding the subtrees.
 #[inline]
 fn children_bytes<B: TreeBlock>(children: &Vec<Child<B>>) -> usize {
     class(children.capacity() * size_of::<Child<B>>())
 }
 
-/// The child that a key belongs to.
+/// Returns the index of the child whose key range covers `key`.
 #[inline]
 fn child_of<B: TreeBlock>(children: &[Child<B>], key: &impl Probe<B::Key>) -> usize {
     children.partition_point(|child| key.order(&child.separator).is_ge()).saturating_sub(1)
 }
 
-/// Makes a node one that is not shared.
+/// Returns mutable access to a node, copying it first if it is shared. Adjusts `bytes`, because the
+/// copy's capacity may differ.
 #[inline]
-fn own<'a, B: TreeBlock>(
+fn unshare<'a, B: TreeBlock>(
     node: &'a mut Arc<StreamNode<B>>,
     bytes: &mut usize,
 ) -> &'a mut StreamNode<B> {
@@ -373,19 +382,19 @@ fn edit<B: TreeBlock, R>(
     key: &impl Probe<B::Key>,
     change: impl FnOnce(&mut B) -> R,
     bytes: &mut usize,
-) -> (R, Changed<B>) {
-    match own(node, bytes) {
+) -> (R, EditOutcome<B>) {
+    match unshare(node, bytes) {
         StreamNode::Block(block) => {
             let (len, held) = (block.len(), block.bytes());
             let result = change(block);
             let changed = match block.len() {
-                0 => Changed::Emptied,
-                left if left < len => Changed::Shrunk,
-                _ => block.split().map_or(Changed::Inside, |upper| {
+                0 => EditOutcome::Emptied,
+                left if left < len => EditOutcome::Shrunk,
+                _ => block.split().map_or(EditOutcome::Contained, |upper| {
                     let separator = upper.first().clone();
                     let node = StreamNode::Block(upper);
                     *bytes += node.bytes();
-                    Changed::Split(Child { separator, node: Arc::new(node) })
+                    EditOutcome::Split(Child { separator, node: Arc::new(node) })
                 }),
             };
             *bytes = *bytes + block.bytes() - held;
@@ -394,21 +403,22 @@ fn edit<B: TreeBlock, R>(
         StreamNode::Inner(children) => {
             let at = child_of(children, key);
             let (result, changed) = edit(&mut children[at].node, key, change, bytes);
-            (result, take_up(children, at, changed, bytes))
+            (result, apply_child_outcome(children, at, changed, bytes))
         }
     }
 }
 
-/// Does what the change of a child means.
+/// Updates `children` after an edit of the child at `at`, and returns the resulting effect on this
+/// node.
 #[inline]
-fn take_up<B: TreeBlock>(
+fn apply_child_outcome<B: TreeBlock>(
     children: &mut Vec<Child<B>>,
     at: usize,
-    changed: Changed<B>,
+    changed: EditOutcome<B>,
     bytes: &mut usize,
-) -> Changed<B> {
-    if let Changed::Inside = changed {
-        return Changed::Inside;
+) -> EditOutcome<B> {
+    if let EditOutcome::Contained = changed {
+        return EditOutcome::Contained;
     }
     let held = children_bytes(children);
     let changed = rearrange(children, at, changed, bytes);
@@ -419,39 +429,39 @@ fn take_up<B: TreeBlock>(
 fn rearrange<B: TreeBlock>(
     children: &mut Vec<Child<B>>,
     at: usize,
-    changed: Changed<B>,
+    changed: EditOutcome<B>,
     bytes: &mut usize,
-) -> Changed<B> {
+) -> EditOutcome<B> {
     match changed {
-        Changed::Inside => return Changed::Inside,
-        Changed::Split(upper) => {
+        EditOutcome::Contained => return EditOutcome::Contained,
+        EditOutcome::Split(upper) => {
             children.insert(at + 1, upper);
             if children.len() <= FANOUT {
-                return Changed::Inside;
+                return EditOutcome::Contained;
             }
             let upper = children.split_off(children.len() / 2);
             let separator = upper[0].separator.clone();
             let node = StreamNode::Inner(upper);
             *bytes += node.bytes();
-            return Changed::Split(Child { separator, node: Arc::new(node) });
+            return EditOutcome::Split(Child { separator, node: Arc::new(node) });
         }
-        Changed::Emptied => {
+        EditOutcome::Emptied => {
             *bytes -= children.remove(at).node.bytes();
         }
-        Changed::Shrunk => {
+        EditOutcome::Shrunk => {
             let is_joined = join(children, at, bytes) || at > 0 && join(children, at - 1, bytes);
             if !is_joined {
-                return Changed::Inside;
+                return EditOutcome::Contained;
             }
         }
     }
-    if children.is_empty() { Changed::Emptied } else { Changed::Shrunk }
+    if children.is_empty() { EditOutcome::Emptied } else { EditOutcome::Shrunk }
 }
 
-/// Joins a child with the next one if both are small.
+/// Merges the child at `at` with the next one if both are small. Returns whether they were merged.
 fn join<B: TreeBlock>(children: &mut Vec<Child<B>>, at: usize, bytes: &mut usize) -> bool {
     let Some([left, right]) = children.get(at..at + 2) else { return false };
-    if !left.node.joins(&right.node) {
+    if !left.node.should_join(&right.node) {
         return false;
     }
     let right = children.remove(at + 1);
@@ -462,7 +472,8 @@ fn join<B: TreeBlock>(children: &mut Vec<Child<B>>, at: usize, bytes: &mut usize
         (StreamNode::Inner(children), StreamNode::Inner(next)) => {
             let joint = children.len();
             children.extend_from_slice(next);
-            // It was a first child, whose separator said nothing.
+            // This was a first child, so its own separator was ignored. Use the one from its old
+            // parent.
             children[joint].separator = right.separator;
         }
         _ => {}
@@ -471,7 +482,8 @@ fn join<B: TreeBlock>(children: &mut Vec<Child<B>>, at: usize, bytes: &mut usize
     true
 }
 
-/// Adds a child behind all others at its height. Returns what did not fit.
+/// Appends a block at the right edge of the subtree. If the subtree is full, returns a new sibling
+/// for the parent to add.
 fn push<B: TreeBlock>(
     node: &mut Arc<StreamNode<B>>,
     child: Child<B>,
@@ -480,7 +492,7 @@ fn push<B: TreeBlock>(
     if let StreamNode::Block(_) = **node {
         return Some(child);
     }
-    let StreamNode::Inner(children) = own(node, bytes) else { return Some(child) };
+    let StreamNode::Inner(children) = unshare(node, bytes) else { return Some(child) };
     let rest = match children.last_mut() {
         Some(last) => push(&mut last.node, child, bytes)?,
         None => child,
@@ -497,16 +509,17 @@ fn push<B: TreeBlock>(
     None
 }
 
-fn pop_first<B: TreeBlock>(node: &mut Arc<StreamNode<B>>, bytes: &mut usize) -> Changed<B> {
+fn pop_first<B: TreeBlock>(node: &mut Arc<StreamNode<B>>, bytes: &mut usize) -> EditOutcome<B> {
     if let StreamNode::Block(_) = **node {
-        return Changed::Emptied;
+        return EditOutcome::Emptied;
     }
-    let StreamNode::Inner(children) = own(node, bytes) else { return Changed::Emptied };
+    let StreamNode::Inner(children) = unshare(node, bytes) else { return EditOutcome::Emptied };
     let changed = pop_first(&mut children[0].node, bytes);
-    take_up(children, 0, changed, bytes)
+    apply_child_outcome(children, 0, changed, bytes)
 }
 
-/// Frees the last block below a node, or what is shared with clones. Returns what is left.
+/// Frees the last block below `node`, or drops one reference to a shared subtree. Returns the
+/// remaining subtree.
 fn shrink<B: TreeBlock>(node: Arc<StreamNode<B>>) -> Option<Arc<StreamNode<B>>> {
     let mut node = node;
     if let Some(StreamNode::Inner(children)) = Arc::get_mut(&mut node) {
@@ -516,7 +529,8 @@ fn shrink<B: TreeBlock>(node: Arc<StreamNode<B>>) -> Option<Arc<StreamNode<B>>> 
         }
         return (!children.is_empty()).then_some(node);
     }
-    // A clone that is dropped at this very moment leaves it to this one.
+    // A clone may have been dropped concurrently, making this the last reference. In that case,
+    // keep the children so that they are freed incrementally.
     match Arc::into_inner(node) {
         Some(StreamNode::Inner(children)) => Some(Arc::new(StreamNode::Inner(children))),
         _ => None,

@@ -1,29 +1,29 @@
-//! A cell of a segment: one word with an item's pointer and sixteen bits of its key's hash.
+//! A cell of a segment: one word that holds an item pointer and 16 bits of the key's hash.
 
 use crate::item::{Item, ItemRef};
 use std::ptr::{self, NonNull};
 
-/// Where the tag begins: user-space pointers are no longer than 47 or 48 bits on the 64-bit
-/// machines we run on (asserted for every item).
+/// The bit position of the tag. User-space pointers have at most 48 bits on the supported 64-bit
+/// platforms, which is asserted for every item.
 const TAG_SHIFT: u32 = 48;
 const ADDRESS: usize = (1 << TAG_SHIFT) - 1;
 
 const _: () = assert!(usize::BITS == 64, "a cell packs a tag beside a pointer into 64 bits");
 
-/// Nothing, or an item with its tag. Owns the item.
+/// An optional owned item together with its tag.
 ///
-/// The tag lies in the top bits of the pointer itself, put in and taken out by `map_addr`, so the
+/// The tag occupies the top bits of the pointer. It is added and removed with `map_addr`, so the
 /// pointer keeps its provenance.
 #[derive(Default)]
 pub(super) struct Cell(Option<NonNull<u8>>);
 
-// SAFETY: a cell owns its item, and items are Send.
+// SAFETY: a cell owns its item, and `Item` is `Send`.
 unsafe impl Send for Cell {}
 
 const _: () = assert!(size_of::<Cell>() == size_of::<u64>());
 
 impl Cell {
-    /// A cell that holds the item.
+    /// Creates a cell that owns `item`.
     #[inline]
     pub(super) fn new(tag: u16, item: Item) -> Cell {
         let raw = item.into_raw();
@@ -31,7 +31,7 @@ impl Cell {
         Cell(Some(raw.map_addr(|address| address | (usize::from(tag) << TAG_SHIFT))))
     }
 
-    /// The item's pointer without its tag.
+    /// Returns the item pointer without its tag.
     #[inline]
     fn raw(&self) -> Option<NonNull<u8>> {
         NonNull::new(self.pointer().map_addr(|address| address & ADDRESS))
@@ -42,42 +42,42 @@ impl Cell {
         self.0.map_or(ptr::null_mut(), NonNull::as_ptr)
     }
 
-    /// Whether the cell holds nothing.
+    /// Returns whether the cell is empty.
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_none()
     }
 
-    /// The tag of the item, 0 when there is none.
+    /// Returns the item's tag, or 0 if the cell is empty.
     #[inline]
     pub(super) fn tag(&self) -> u16 {
         (self.pointer().addr() >> TAG_SHIFT) as u16
     }
 
-    /// Where the item lies, for a prefetch; null when there is none.
+    /// Returns the item's address for prefetching, or null if the cell is empty.
     #[inline]
     pub(super) fn address(&self) -> *const u8 {
         self.pointer().map_addr(|address| address & ADDRESS)
     }
 
-    /// The item.
+    /// Borrows the item, if any.
     #[inline]
     pub(super) fn item(&self) -> Option<ItemRef<'_>> {
-        // SAFETY: the cell owns the live item that the pointer without its tag came from, and is
-        // borrowed for as long.
+        // SAFETY: the untagged pointer refers to a live item that the cell owns, and the cell stays
+        // borrowed for the lifetime of the result.
         self.raw().map(|raw| unsafe { ItemRef::from_raw(raw) })
     }
 
-    /// Empties the cell.
+    /// Takes the item and leaves the cell empty.
     #[inline]
     pub(super) fn take(&mut self) -> Option<Item> {
         let raw = self.raw()?;
         self.0 = None;
-        // SAFETY: the pointer came from `into_raw`, and the cell has just forgotten it.
+        // SAFETY: the pointer came from `into_raw`, and the cell no longer holds it.
         Some(unsafe { Item::from_raw(raw) })
     }
 
-    /// Changes the item, which may move. An empty cell stays empty.
+    /// Modifies the item, which may be reallocated. Returns `None` if the cell is empty.
     #[inline]
     pub(super) fn edit<R>(&mut self, change: impl FnOnce(&mut Item) -> R) -> Option<R> {
         let tag = self.tag();
@@ -87,20 +87,21 @@ impl Cell {
         Some(result)
     }
 
-    /// Sets the second in which the item was last used.
+    /// Sets the item's last-access time, in seconds.
     #[inline]
-    pub(super) fn use_at(&mut self, second: u32) {
+    pub(super) fn set_last_access(&mut self, second: u32) {
         if let Some(raw) = self.raw() {
-            // SAFETY: the cell owns the item and is borrowed alone.
-            unsafe { Item::use_at(raw, second) }
+            // SAFETY: the cell owns the item and is exclusively borrowed.
+            unsafe { Item::set_last_access(raw, second) }
         }
     }
 
-    /// The item's value, to be written to; nothing when the cell is empty.
+    /// Returns the item's value bytes for writing, or an empty slice if the cell is empty.
     #[inline]
     pub(super) fn value_mut(&mut self) -> &mut [u8] {
         match self.raw() {
-            // SAFETY: the cell owns the item and is borrowed alone for as long as the value is.
+            // SAFETY: the cell owns the item and is exclusively borrowed for the lifetime of the
+            // result.
             Some(raw) => unsafe { Item::value_of(raw) },
             None => &mut [],
         }

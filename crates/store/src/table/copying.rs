@@ -1,23 +1,24 @@
-//! Copying a table as it is at one moment, while it goes on changing.
+//! Point-in-time copies of a table while writes continue.
 //!
-//! The copy goes from segment to segment, a few at a step. A change of a segment
-//! whose turn has not come copies it first, so what is copied is what the segment held when the
-//! copy began: *copy before write*, as a fork does it by pages, but without the fork's pause for
-//! the page tables and only for what is changed. While no copy is under way this costs a change
-//! one comparison.
+//! A copy advances through the segments, a few per step. A write to a segment that has not been
+//! copied yet copies it first, so the copy reflects the moment at which it began. This *copy before
+//! write* resembles a fork, but needs no pause to copy page tables and copies only what changes.
+//! When no copy is in progress, it costs each write one comparison.
 //!
-//! - A segment tells by its **lap** whether it was copied: the table's lap is turned when a copy
-//!   begins, and a segment's when it is copied. Parts of a split segment, like everything that is
-//!   made meanwhile, are in the new lap from birth.
-//! - There is a lap for each [`Purpose`], so a backup need not wait for a snapshot, nor the other
-//!   way round.
-//! - **Large items** are not copied with their segment, so that no change waits for more than some
-//!   hundred kilobytes beside what it is about. They are noted by key, and copied when their turn
-//!   comes or just before they are changed. A string that is longer than a page is copied page by
-//!   page; if it is changed meanwhile, the rest of it is copied first. Of a large collection a clone is
-//!   taken, which shares its blocks, and paged in its own time.
-//! - The moment of an item's last use is that of the copying, not of the beginning: it is the one
-//!   thing in which replicas may differ anyway.
+//! - **Epoch bits** track which segments have been copied. The table's bit flips when a copy
+//!   begins, and a segment's bit flips when it is copied. Segments created during the copy,
+//!   including the halves of a split, start in the new epoch.
+//!
+//! - Each [`CopyPurpose`] has its own epoch bit, so a backup and a snapshot never wait for each other.
+//!
+//! - **Large items** are not copied with their segment, so a write waits for at most a few hundred
+//!   kilobytes besides its own item. Their keys are recorded, and each is copied in a later step or
+//!   just before it changes. A string longer than a page is copied page by page, and a write to it
+//!   first copies the remainder. A large collection is cloned, which shares its blocks, and the
+//!   clone is paged out later.
+//!
+//! - An item's last-access time is read when the item is copied, not when the copy begins. This is
+//!   harmless, because that time may differ between replicas anyway.
 
 use super::{SPLIT_AHEAD, Table, prefetch};
 use crate::item::ItemRef;
@@ -27,71 +28,73 @@ use crate::value::Value;
 use quorate_base::ids::TableIndex;
 use std::collections::{BTreeSet, VecDeque};
 
-/// Items of more bytes are copied by themselves.
+/// The size in bytes above which an item is copied separately from its segment.
 const LARGE_BYTES: usize = 2048;
 
 const _: () = assert!(LARGE_BYTES < PAGE_BYTES, "what has pages is copied by itself");
 
-/// What a copy is for. Copies of different purposes are independent: each has its own moment.
+/// The purpose of a copy. Copies with different purposes are independent, and each has its own
+/// point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
-    /// A snapshot, which replaces the beginning of the log.
+pub(crate) enum CopyPurpose {
+    /// A snapshot, which replaces a prefix of the log.
     Snapshot,
-    /// A backup, which leaves the cluster.
+    /// A backup, which is exported from the cluster.
     Backup,
-    /// A digest, to be compared with that of other replicas.
+    /// A digest for comparison with other replicas.
     Verification,
 }
 
-impl Purpose {
-    /// Its bit among the laps of tables and segments.
+impl CopyPurpose {
+    /// Returns this purpose's bit in the epochs of tables and segments.
     fn bit(self) -> u8 {
         match self {
-            Purpose::Snapshot => 1,
-            Purpose::Backup => 2,
-            Purpose::Verification => 4,
+            CopyPurpose::Snapshot => 1,
+            CopyPurpose::Backup => 2,
+            CopyPurpose::Verification => 4,
         }
     }
 }
 
-/// A copy under way.
-pub(super) struct Copying {
-    purpose: Purpose,
-    /// Which table it was when the copy began; tables may change places.
+/// The state of a copy in progress.
+pub(super) struct TableCopy {
+    purpose: CopyPurpose,
+    /// The table's index when the copy began. Tables may be swapped afterwards.
     label: TableIndex,
-    /// Segments before this one are copied.
+    /// The index of the next segment to copy. All earlier segments have been copied.
     next: usize,
-    /// What was copied before its turn: blocks of a snapshot's stream, to be handed out first.
-    ahead: VecDeque<Ahead>,
+    /// Data that writes forced to be copied early. It is emitted before any further segment.
+    ahead: VecDeque<EarlyCopy>,
     ahead_bytes: usize,
-    /// Keys of large items that are to be copied; their segments are.
+    /// The keys of large items that still need copying, although their segments have been copied.
     large: BTreeSet<Vec<u8>>,
-    /// The value that is copied page by page, and where the next page begins.
+    /// The value that is being copied page by page, and the position of its next page.
     open: Option<(Paging, u64)>,
 }
 
-/// What was copied before its turn.
-enum Ahead {
-    /// Blocks.
+/// Data that was copied early because of a write.
+enum EarlyCopy {
+    /// Encoded blocks.
     Blocks(Vec<u8>),
-    /// The pages of a large collection, whose item is in the blocks before.
+    /// A clone of a large collection that must still be paged out. Its item header is in the
+    /// preceding blocks.
     Pages(Large),
 }
 
-/// A value that leaves in pages.
+/// A value that is being written as pages.
 enum Paging {
-    /// The string under this key.
+    /// The string stored under this key.
     String(Vec<u8>),
-    /// A large collection as it was.
+    /// A point-in-time clone of a large collection.
     Large(Large),
 }
 
 impl Table {
-    /// Begins a copy of the table as it is now. There must be none of this purpose under way.
-    pub(crate) fn begin_copy(&mut self, purpose: Purpose, label: TableIndex) {
+    /// Starts a copy of the table's current contents. No copy with this purpose may be in progress.
+    pub(crate) fn begin_copy(&mut self, purpose: CopyPurpose, label: TableIndex) {
         assert!(!self.is_copying(purpose), "a table is copied once at a time for one purpose");
-        self.laps ^= purpose.bit();
-        self.copies.push(Copying {
+        self.epochs ^= purpose.bit();
+        self.copies.push(TableCopy {
             purpose,
             label,
             next: 0,
@@ -102,48 +105,50 @@ impl Table {
         });
     }
 
-    /// Gives up the copy of this purpose, if there is one under way.
-    pub(crate) fn abandon_copy(&mut self, purpose: Purpose) {
+    /// Abandons the copy with this purpose, if one is in progress.
+    pub(crate) fn abandon_copy(&mut self, purpose: CopyPurpose) {
         if self.take_copy(purpose).is_some() {
-            let (bit, laps) = (purpose.bit(), self.laps);
+            let (bit, epochs) = (purpose.bit(), self.epochs);
             for segment in &mut self.segments {
-                segment.laps = segment.laps & !bit | laps & bit;
+                segment.epochs = segment.epochs & !bit | epochs & bit;
             }
         }
     }
 
-    fn take_copy(&mut self, purpose: Purpose) -> Option<Copying> {
+    fn take_copy(&mut self, purpose: CopyPurpose) -> Option<TableCopy> {
         let at = self.copies.iter().position(|copying| copying.purpose == purpose)?;
         Some(self.copies.remove(at))
     }
 
-    /// Whether a copy of this purpose is under way.
-    pub(crate) fn is_copying(&self, purpose: Purpose) -> bool {
+    /// Returns whether a copy with this purpose is in progress.
+    pub(crate) fn is_copying(&self, purpose: CopyPurpose) -> bool {
         self.copies.iter().any(|copying| copying.purpose == purpose)
     }
 
-    /// Whether any copy is under way.
-    pub(crate) fn is_copied(&self) -> bool {
+    /// Returns whether any copy is in progress.
+    pub(crate) fn has_active_copy(&self) -> bool {
         !self.copies.is_empty()
     }
 
-    /// Bytes that were copied before their turn for this purpose and not handed out yet.
-    pub(crate) fn copied_ahead(&self, purpose: Purpose) -> usize {
+    /// Returns the number of bytes that were copied early for this purpose and have not been
+    /// emitted yet.
+    pub(crate) fn copied_ahead(&self, purpose: CopyPurpose) -> usize {
         let copies = self.copies.iter().filter(|copying| copying.purpose == purpose);
         copies.map(|copying| copying.ahead_bytes).sum()
     }
 
-    /// The same for all purposes.
+    /// Returns the number of bytes that were copied early and not yet emitted, over all purposes.
     pub(super) fn all_copied_ahead(&self) -> usize {
         self.copies.iter().map(|copying| copying.ahead_bytes).sum()
     }
 
-    /// Appends blocks of items to `out` until it is at least `full` bytes long; false once the
-    /// copy is complete. It goes past `full` by no more than a segment without its large items,
-    /// or by a page.
+    /// Appends item blocks to `out` until it is at least `full` bytes long. Returns `false` once
+    /// the copy is complete.
+    ///
+    /// The output exceeds `full` by at most one page, or one segment without its large items.
     pub(crate) fn copy_some(
         &mut self,
-        purpose: Purpose,
+        purpose: CopyPurpose,
         out: &mut Vec<u8>,
         full: usize,
         rehash: impl Fn(&[u8]) -> u64,
@@ -151,7 +156,8 @@ impl Table {
         let Some(mut copying) = self.take_copy(purpose) else { return false };
         while out.len() < full {
             if let Some((paging, at)) = copying.open.take() {
-                // Nothing else comes in between: the reader has one such value of a table.
+                // Finish the paged value first, because the reader supports only one open value per
+                // table.
                 let next = match &paging {
                     Paging::String(key) => self
                         .large_item(key, &rehash)
@@ -161,11 +167,11 @@ impl Table {
                 copying.open = next.map(|next| (paging, next));
             } else if let Some(ahead) = copying.ahead.pop_front() {
                 match ahead {
-                    Ahead::Blocks(blocks) => {
+                    EarlyCopy::Blocks(blocks) => {
                         copying.ahead_bytes -= blocks.len();
                         out.extend_from_slice(&blocks);
                     }
-                    Ahead::Pages(large) => copying.open = Some((Paging::Large(large), 0)),
+                    EarlyCopy::Pages(large) => copying.open = Some((Paging::Large(large), 0)),
                 }
             } else if let Some(key) = copying.large.pop_first() {
                 if let Some(item) = self.large_item(&key, &rehash)
@@ -189,16 +195,17 @@ impl Table {
         true
     }
 
-    /// An item that is still to be copied.
+    /// Looks up a large item that still needs copying.
     fn large_item(&self, key: &[u8], rehash: impl Fn(&[u8]) -> u64) -> Option<ItemRef<'_>> {
         let place = self.find(rehash(key), key);
         assert!(place.is_some(), "a large item is copied before it goes");
         place.map(|place| self.at(place))
     }
 
-    /// Copies a segment, and an item of it, before they are changed: for each copy under way.
+    /// Copies a segment, and optionally one of its items, for every copy in progress before a write
+    /// changes them.
     #[cold]
-    pub(super) fn copy_first(&mut self, segment: usize, cell: Option<usize>) {
+    pub(super) fn copy_before_write(&mut self, segment: usize, cell: Option<usize>) {
         let mut copies = std::mem::take(&mut self.copies);
         for copying in &mut copies {
             let mut block = Vec::new();
@@ -206,7 +213,7 @@ impl Table {
             let item = cell.and_then(|cell| self.segments[segment].at(cell).item());
             let mut pages = VecDeque::new();
             if let Some(item) = item.filter(is_large) {
-                // What is missing of the string under way goes first, before any other block.
+                // The remaining pages of the open string must precede all other blocks.
                 let is_it =
                     |paging: &Paging| matches!(paging, Paging::String(key) if key == item.key());
                 if let Some((_, at)) = copying.open.take_if(|(paging, _)| is_it(paging)) {
@@ -219,7 +226,7 @@ impl Table {
                     pages = copying.pages(item, 0);
                 }
             }
-            let block = Some(block).filter(|block| !block.is_empty()).map(Ahead::Blocks);
+            let block = Some(block).filter(|block| !block.is_empty()).map(EarlyCopy::Blocks);
             for ahead in block.into_iter().chain(pages) {
                 copying.ahead_bytes += ahead.bytes();
                 copying.ahead.push_back(ahead);
@@ -228,14 +235,14 @@ impl Table {
         self.copies = copies;
     }
 
-    /// Copies a segment unless it is copied.
-    fn copy_segment(&mut self, index: usize, copying: &mut Copying, out: &mut Vec<u8>) {
+    /// Copies a segment unless it has already been copied.
+    fn copy_segment(&mut self, index: usize, copying: &mut TableCopy, out: &mut Vec<u8>) {
         let segment = &mut self.segments[index];
         let bit = copying.purpose.bit();
-        if (segment.laps ^ self.laps) & bit == 0 {
+        if (segment.epochs ^ self.epochs) & bit == 0 {
             return;
         }
-        segment.laps ^= bit;
+        segment.epochs ^= bit;
         let mut items = ItemsWriter::begin(out, copying.label);
         let cells = segment.cells();
         for (at, cell) in cells.iter().enumerate() {
@@ -254,8 +261,8 @@ impl Table {
     }
 }
 
-impl Copying {
-    /// Writes an item by itself. True: its pages are to follow.
+impl TableCopy {
+    /// Writes an item in a block of its own. Returns `true` if its pages must follow.
     fn write_item(&self, item: ItemRef<'_>, out: &mut Vec<u8>) -> bool {
         let mut items = ItemsWriter::begin(out, self.label);
         let paged = items.put(&item);
@@ -263,34 +270,35 @@ impl Copying {
         paged
     }
 
-    /// All pages of an item from `at` on, each by itself; those of a large collection are to be made.
-    fn pages(&self, item: ItemRef<'_>, at: u64) -> VecDeque<Ahead> {
+    /// Returns the pages of an item from position `at`, one entry per page. For a large collection,
+    /// returns a clone to page out later.
+    fn pages(&self, item: ItemRef<'_>, at: u64) -> VecDeque<EarlyCopy> {
         if let Value::Large(large) = item.value() {
-            return VecDeque::from([Ahead::Pages(large.clone())]);
+            return VecDeque::from([EarlyCopy::Pages(large.clone())]);
         }
         let mut pages = VecDeque::new();
         let mut next = Some(at);
         while let Some(at) = next {
             let mut page = Vec::with_capacity(PAGE_BYTES + 16);
             next = put_page(&mut page, self.label, item.value(), at);
-            pages.push_back(Ahead::Blocks(page));
+            pages.push_back(EarlyCopy::Blocks(page));
         }
         pages
     }
 }
 
-impl Ahead {
-    /// The memory held for the copy alone.
+impl EarlyCopy {
+    /// Returns the memory in bytes that only the copy holds.
     fn bytes(&self) -> usize {
         match self {
-            Ahead::Blocks(blocks) => blocks.len(),
-            // What is shared with the collection is counted there.
-            Ahead::Pages(_) => 0,
+            EarlyCopy::Blocks(blocks) => blocks.len(),
+            // Shared blocks are accounted to the original collection.
+            EarlyCopy::Pages(_) => 0,
         }
     }
 }
 
 fn is_large(item: &ItemRef<'_>) -> bool {
-    // However small it is, a large collection leaves in pages.
+    // A `Large` collection is always paged, regardless of its size.
     item.encoding().is_large() || item.bytes() > LARGE_BYTES
 }

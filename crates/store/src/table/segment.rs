@@ -1,45 +1,46 @@
-//! A segment: a small hash table with linear probing, placed by the tag alone.
+//! A segment: a small hash table with linear probing, in which only the tag determines an item's
+//! position.
 //!
-//! An item's *home* is the top bits of its tag, as many as the capacity has: `tag >> 6` among 1024
-//! cells. It lies there or in the run of occupied cells that begins there, wrapped round at the
-//! end. Since the tag lies in the cell, doubling, halving and removing (by shifting back what
-//! follows, Knuth 6.4 algorithm R) touch the cells only and never an item.
+//! An item's *home* cell is given by the top bits of its tag, for example `tag >> 6` with 1024
+//! cells. The item is stored there or in the run of occupied cells that starts there, wrapping
+//! around at the end. Each cell contains the tag, so doubling, halving and removal (backward shift
+//! deletion, Knuth 6.4 algorithm R) never read an item.
 //!
-//! Homes are ordered as tags are, whatever the capacity: this is what makes a scan survive
-//! resizing (see [`Segment::scan`]). Past 2^16 cells the homes lie apart, every second, fourth ..
-//! cell, with the same order.
+//! Homes have the same order as tags at every capacity, which lets a scan survive resizing (see
+//! [`Segment::scan`]). Above 2^16 cells, the homes are spaced 2, 4 or more cells apart, in the same
+//! order.
 //!
-//! At least a fifth of the cells is empty, so every probe ends.
+//! At least a fifth of the cells are empty, so every probe terminates.
 
 use super::cell::Cell;
 use super::prefetch;
 use crate::item::{Item, ItemRef};
 
-/// Cells of the smallest segment.
+/// The minimum capacity of a segment, in cells.
 pub(super) const CELLS_MIN: usize = 16;
-/// Cells of a segment that had rather split than grow.
+/// The capacity at which a full segment is split instead of doubled, if possible.
 pub(super) const CELLS_SPLIT: usize = 1024;
 
 pub(super) struct Segment {
     cells: Box<[Cell]>,
-    /// How many cells hold an item.
+    /// The number of occupied cells.
     len: u32,
-    /// 32 minus the number of bits of a home.
+    /// 32 minus the number of bits in a cell index.
     shift: u8,
-    /// How many of the hash's top bits all items here share.
+    /// The number of top hash bits that all items in the segment share.
     pub(super) depth: u8,
-    /// Which copies of the table have been here, a bit a purpose ([`super::copying`]).
-    pub(super) laps: u8,
+    /// The segment's copy epoch, one bit per purpose. See [`super::copying`].
+    pub(super) epochs: u8,
 }
 
-// Segment heads are to stay in the cache.
+// Segment headers must be small enough to stay in the cache.
 const _: () = assert!(size_of::<Segment>() == 24);
 
 impl Segment {
-    /// An empty segment with room for `len` items.
-    pub(super) fn with_room(len: usize, depth: u8) -> Segment {
+    /// Creates an empty segment that can hold `len` items.
+    pub(super) fn for_items(len: usize, depth: u8) -> Segment {
         let capacity = (len + len / 4 + 1).next_power_of_two().max(CELLS_MIN);
-        let mut segment = Segment { cells: Box::default(), len: 0, shift: 32, depth, laps: 0 };
+        let mut segment = Segment { cells: Box::default(), len: 0, shift: 32, depth, epochs: 0 };
         segment.set_capacity(capacity);
         segment
     }
@@ -59,19 +60,20 @@ impl Segment {
         (at + 1) & (self.cells.len() - 1)
     }
 
-    /// Whether an item more would take the last of the empty cells that probing needs.
+    /// Returns whether another item would raise the load above four fifths.
     #[inline]
     pub(super) fn is_full(&self) -> bool {
         (self.len as usize + 1) * 5 > self.cells.len() * 4
     }
 
-    /// Whether half the cells would do with ease.
+    /// Returns whether the segment should be halved, because less than an eighth of its cells are
+    /// occupied.
     #[inline]
     pub(super) fn is_sparse(&self) -> bool {
         self.cells.len() > CELLS_MIN && (self.len as usize) * 8 < self.cells.len()
     }
 
-    /// Where the key lies.
+    /// Returns the index of the cell that holds `key`.
     #[inline]
     pub(super) fn find(&self, hash: u64, key: &[u8]) -> Option<usize> {
         let tag = hash as u16;
@@ -86,12 +88,12 @@ impl Segment {
         }
     }
 
-    /// Whether there is an item of this hash whose key `is_it`.
-    pub(super) fn holds(&self, hash: u64, is_it: impl Fn(&[u8]) -> bool) -> bool {
+    /// Returns whether an item with this hash's tag has a key that satisfies `matches`.
+    pub(super) fn holds(&self, hash: u64, matches: impl Fn(&[u8]) -> bool) -> bool {
         let tag = hash as u16;
         let mut at = self.home(tag);
         while let Some(item) = self.cells[at].item() {
-            if self.cells[at].tag() == tag && is_it(item.key()) {
+            if self.cells[at].tag() == tag && matches(item.key()) {
                 return true;
             }
             at = self.after(at);
@@ -99,19 +101,20 @@ impl Segment {
         false
     }
 
-    /// The item at `at`.
+    /// Returns the cell at index `at`.
     #[inline]
     pub(super) fn at(&self, at: usize) -> &Cell {
         &self.cells[at]
     }
 
-    /// The item at `at`, to be changed.
+    /// Returns the cell at index `at`, mutably.
     #[inline]
     pub(super) fn at_mut(&mut self, at: usize) -> &mut Cell {
         &mut self.cells[at]
     }
 
-    /// Puts an item, whose key is not here, into a segment that is not full; returns where.
+    /// Inserts a cell and returns its index. The key must be absent, and the segment must not be
+    /// full.
     #[inline]
     pub(super) fn insert(&mut self, cell: Cell) -> usize {
         debug_assert!(!self.is_full() && !cell.is_empty());
@@ -124,11 +127,11 @@ impl Segment {
         at
     }
 
-    /// Takes the item at `at` out.
+    /// Removes and returns the item at index `at`.
     pub(super) fn remove(&mut self, at: usize) -> Option<Item> {
         let item = self.cells[at].take()?;
         self.len -= 1;
-        // Each following item of the run moves into the hole unless its home lies behind it.
+        // Shift each later item of the run into the hole, unless its home comes after the hole.
         let mask = self.cells.len() - 1;
         let mut hole = at;
         let mut next = self.after(at);
@@ -143,7 +146,8 @@ impl Segment {
         Some(item)
     }
 
-    /// Moves all items to as many cells, a power of two with room for them.
+    /// Resizes the segment to `capacity` cells, which must be a power of two and large enough for
+    /// the items.
     pub(super) fn set_capacity(&mut self, capacity: usize) {
         assert!(capacity.is_power_of_two() && capacity <= 1 << 32);
         let fresh = std::iter::repeat_with(Cell::default).take(capacity).collect();
@@ -157,23 +161,22 @@ impl Segment {
         }
     }
 
-    /// All cells, empty ones too.
+    /// Returns all cells, including empty ones.
     pub(super) fn cells(&self) -> &[Cell] {
         &self.cells
     }
 
-    /// All cells, empty ones too.
+    /// Consumes the segment and returns all cells, including empty ones.
     pub(super) fn into_cells(self) -> Box<[Cell]> {
         self.cells
     }
 
-    /// Visits the items with a tag from `from` on whose homes are the next `budget`; returns the
-    /// number of cells examined and the tag from which to go on, `None` at the end.
+    /// Visits the items with tags of at least `from` whose homes are in the next `budget` cells.
+    /// Returns the number of cells examined and the tag at which to resume, or `None` at the end.
     ///
-    /// Whatever the capacity is at each call, a scan from tag 0 that goes on from the tag returned
-    /// meets every item that is there throughout: a call visits exactly the items with tags from
-    /// `from` up to the tag returned, wherever displacement has put them, and resizing does not
-    /// change a tag.
+    /// A scan from tag 0 visits every item that exists throughout, even if the capacity changes
+    /// between calls. Each call visits exactly the items with tags from `from` up to the returned
+    /// tag, regardless of their displacement, and resizing does not change tags.
     pub(super) fn scan<'a>(
         &'a self,
         from: u16,
@@ -183,20 +186,21 @@ impl Segment {
         let capacity = self.cells.len();
         let mask = capacity - 1;
         let start = self.home(from);
-        // A page ends where the items of a tag begin.
+        // End the range on a home cell, so that it corresponds to a tag boundary.
         let tag_step = (capacity >> 16).max(1);
         let end = start.saturating_add(budget).next_multiple_of(tag_step).min(capacity);
         let mut at = start;
         loop {
             let cell = &self.cells[at & mask];
             match cell.item() {
-                // Each item with its home before `end` lies in a run that has ended by here.
+                // An empty cell at or after `end` terminates every run that contains a home before
+                // `end`.
                 None if at >= end => break,
                 None => {}
                 Some(item) => {
-                    // Counted from `start` on, `at` passes the capacity where a run wraps round.
-                    // The wrapped items of the last run, met at the first cells, have a home of
-                    // less than 0 by this count: they are met again behind the end.
+                    // `at` is not wrapped, so it exceeds the capacity when a run wraps around.
+                    // Wrapped items in the first cells have a negative home by this calculation.
+                    // They are skipped here and visited when `at` passes the end.
                     let displaced = at.wrapping_sub(self.home(cell.tag())) & mask;
                     let due =
                         at.checked_sub(displaced).is_some_and(|home| (start..end).contains(&home));
@@ -211,13 +215,13 @@ impl Segment {
         (at - start, next)
     }
 
-    /// Prefetches the cell at which a search for the hash begins.
+    /// Prefetches the cell at which a lookup of `hash` starts.
     #[inline]
     pub(super) fn prefetch_home(&self, hash: u64) {
         prefetch((&raw const self.cells[self.home(hash as u16)]).cast());
     }
 
-    /// Prefetches the first item that has the hash's tag.
+    /// Prefetches the first item whose tag matches `hash`.
     #[inline]
     pub(super) fn prefetch_item(&self, hash: u64) {
         let tag = hash as u16;
@@ -233,7 +237,8 @@ impl Segment {
         }
     }
 
-    /// Prefetches what lies further back in the first item that has the hash's tag, or what it owns.
+    /// Prefetches the rest of the first item whose tag matches `hash`, or the large collection that
+    /// it owns.
     #[inline]
     pub(super) fn prefetch_value(&self, hash: u64) {
         let tag = hash as u16;
@@ -248,7 +253,7 @@ impl Segment {
         }
     }
 
-    /// Asserts what must hold; returns the number of items.
+    /// Asserts the segment's invariants and returns the number of items.
     #[cfg(test)]
     pub(super) fn check(&self, mut each: impl FnMut(u16, ItemRef<'_>)) -> usize {
         let mut len = 0;

@@ -1,4 +1,5 @@
-//! The tests choose the hashes: a key begins with its own.
+//! Tests for the hash table. Each key starts with its own hash, so that a test can choose the
+//! hashes.
 
 use super::segment::CELLS_MIN;
 use super::*;
@@ -11,7 +12,7 @@ use std::error::Error;
 use std::fmt::Write as _;
 use std::str::FromStr;
 
-/// A key of this hash.
+/// Returns a key with the given hash.
 fn key(hash: u64, serial: u32) -> Vec<u8> {
     [&hash.to_be_bytes()[..], &serial.to_be_bytes()].concat()
 }
@@ -33,7 +34,7 @@ fn remove(table: &mut Table, key: &[u8]) -> bool {
 }
 
 impl Table {
-    /// Asserts what must hold of a table whose keys begin with their hash.
+    /// Asserts the table's invariants. Every key must start with its hash.
     fn check(&self) {
         let (mut items, mut bytes, mut volatile, mut cells) = (0, 0, 0, 0);
         assert_eq!(self.directory.len(), 1 << self.depth);
@@ -73,20 +74,20 @@ impl Table {
     }
 }
 
-/// Hashes that are good, and hashes as an enemy would choose them.
+/// Returns a hash from distribution `kind`. Kind 0 is uniform, and the others are adversarial.
 fn hash(kind: usize, random: u64) -> u64 {
     match kind {
-        // Good ones.
+        // Uniform hashes.
         0 => random,
-        // All the same.
+        // Identical hashes.
         1 => 0xdead_beef_0bad_cafe,
-        // The same top bits: one segment that cannot be split.
+        // Identical top bits: one segment that cannot be split.
         2 => 0xaaaa_aaaa_0000_0000 | random >> 32,
-        // The same tag: one home in each segment.
+        // Identical tags: one home cell in each segment.
         3 => random | 0xffff,
-        // A run of homes around the end of each segment.
+        // Homes near the end of each segment, so that runs wrap around.
         4 => random << 32 | 0xffc0 | random >> 58 & 0x3f,
-        // Few in all.
+        // Only a few distinct hashes.
         5 => random & 0x8000_0000_0000_8001,
         _ => unreachable!(),
     }
@@ -98,22 +99,22 @@ fn steps(many: usize) -> usize {
 }
 
 #[test]
-fn behaves_as_a_set_whatever_the_hashes() {
+fn table_matches_a_set_for_any_hash_distribution() {
     for kind in 0..KINDS {
         let mut rng = ChaCha8Rng::seed_from_u64(kind as u64);
         let mut table = Table::new();
         let mut model = BTreeSet::new();
-        // Colliding keys are slow to find, so fewer of them.
+        // Lookups of colliding keys are slow, so use fewer keys.
         let most = if matches!(kind, 1 | 3 | 5) { 1500 } else { 6000 };
         for step in 0..steps(most * 6) {
-            // Growing, then shrinking.
+            // Grow the table in the first half, and shrink it in the second.
             let growing = step < steps(most * 6) / 2;
             let fresh = key(hash(kind, rng.next_u64()), rng.next_u32() % 4000);
             if rng.next_u32() % 10 < if growing { 8 } else { 1 } {
                 put(&mut table, &fresh);
                 model.insert(fresh);
             } else {
-                // The one at or after a random one; sometimes none.
+                // Remove the first key at or after a random key. Sometimes there is none.
                 let old = model.range(fresh.clone()..).next().cloned().unwrap_or(fresh);
                 assert_eq!(remove(&mut table, &old), model.remove(&old));
             }
@@ -141,7 +142,7 @@ fn behaves_as_a_set_whatever_the_hashes() {
 }
 
 #[test]
-fn a_scan_meets_whatever_is_there_throughout() {
+fn scan_visits_every_item_present_throughout() {
     for seed in 0..steps(150).max(3) as u64 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let kind = rng.next_u64() as usize % KINDS;
@@ -149,7 +150,7 @@ fn a_scan_meets_whatever_is_there_throughout() {
         let bulk = steps(if slow { 300 } else { 3000 }).max(1) as u64;
         let mut table = Table::new();
         let fresh = |rng: &mut ChaCha8Rng| key(hash(kind, rng.next_u64()), rng.next_u32());
-        // How full the table is when the scan begins decides what growth it meets.
+        // Vary the initial size, which determines the resizes that occur during the scan.
         let mut stay = BTreeSet::new();
         for _ in 0..rng.next_u64() % bulk + 1 {
             stay.insert(fresh(&mut rng));
@@ -197,13 +198,13 @@ fn a_scan_meets_whatever_is_there_throughout() {
 }
 
 #[test]
-fn a_cursor_holds_on_a_replica_that_has_split_otherwise() {
+fn cursor_is_valid_on_a_replica_with_different_splits() {
     for seed in 0..steps(60).max(2) as u64 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let many = steps(rng.next_u64() as usize % 8000 + 1);
         let keys: BTreeSet<_> =
             (0..many).map(|_| key(hash(0, rng.next_u64()), rng.next_u32())).collect();
-        // One has been greater before; both hold the same.
+        // Both tables hold the same keys, but one was larger in the past and has split more.
         let (mut lean, mut split) = (Table::new(), Table::new());
         let passing: Vec<_> =
             (0..steps(20_000)).map(|_| key(hash(0, rng.next_u64()), rng.next_u32())).collect();
@@ -225,7 +226,7 @@ fn a_cursor_holds_on_a_replica_that_has_split_otherwise() {
             if cursor == 0 {
                 break;
             }
-            // A leader that changes at every call could send the scan back at every call.
+            // Limit the leader changes, because each one can move the scan backwards.
             if changes < 20 && rng.next_u32().is_multiple_of(4) {
                 (leader, changes) = (1 - leader, changes + 1);
             }
@@ -235,7 +236,7 @@ fn a_cursor_holds_on_a_replica_that_has_split_otherwise() {
 }
 
 #[test]
-fn any_cursor_is_as_good_as_another() {
+fn arbitrary_cursors_are_accepted() {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let mut table = Table::new();
     for _ in 0..steps(5000) {
@@ -257,7 +258,7 @@ fn any_cursor_is_as_good_as_another() {
 }
 
 #[test]
-fn a_pick_is_fair_and_finds_the_only_one() {
+fn pick_is_fair_and_finds_a_sole_match() {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let mut table = Table::new();
     assert!(table.pick(rng.next_u64(), |_| true).is_none());
@@ -273,13 +274,13 @@ fn a_pick_is_fair_and_finds_the_only_one() {
         let item = table.pick(rng.next_u64(), |_| true).unwrap();
         *picked.entry(item.key().to_vec()).or_insert(0) += 1;
     }
-    // Twenty each on average, in proportion to the empty cells before an item.
+    // Each item is picked 20 times on average, in proportion to the empty cells before it.
     assert!(picked.len() > keys.len() * 8 / 10, "{} of {}", picked.len(), keys.len());
     assert!(picked.values().all(|times| *times < 400), "{:?}", picked.values().max());
 }
 
 #[test]
-fn growth_is_by_small_steps_and_memory_follows_the_items() {
+fn growth_is_incremental_and_load_stays_bounded() {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let mut table = Table::new();
     for n in 0..steps(200_000) {
@@ -312,10 +313,13 @@ fn a_flood_of_one_prefix_grows_a_segment_past_all_tags() {
     assert!(table.cells < 4096);
 }
 
-/// `insert [N] [top=BITS] [hash=HEX] [len=BYTES] [expires=MS]` inserts items whose hashes begin
-/// with these bits, the tags spread evenly, or that all have this hash. `remove [N]` removes those
-/// inserted last. `shape` tells the directory and its segments; `scan [cursor=C] [budget=B]` a
-/// page of the scan.
+/// The golden script runner for a table. Its commands are:
+///
+/// - `insert [N] [top=BITS] [hash=HEX] [len=BYTES] [expires=MS]` inserts `N` items. Their hashes
+///   start with `top` and have evenly spread tags, or all equal `hash`.
+/// - `remove [N]` removes the most recently inserted items.
+/// - `shape` prints the directory and its segments.
+/// - `scan [cursor=C] [budget=B]` runs one step of a scan.
 #[derive(Default)]
 struct Runner {
     table: Table,
@@ -352,7 +356,7 @@ impl goldenscript::Runner for Runner {
                 let len = number(&mut args, "len", 5)?;
                 let expires = args.take_key("expires").map(u64::from_str).transpose()?;
                 for _ in 0..args.next_pos().map_or(Ok(1), usize::from_str)? {
-                    // Fibonacci's multiplier spreads consecutive numbers.
+                    // The Fibonacci hashing constant spreads consecutive numbers evenly.
                     self.spread = self.spread.wrapping_add(0x9e37_79b9_7f4a_7c15);
                     let mut hash = self.spread & 0xffff_ffff | self.spread.swap_bytes() << 32;
                     for (bit, one) in top.bytes().enumerate() {
@@ -415,7 +419,7 @@ impl goldenscript::Runner for Runner {
 #[cfg_attr(miri, ignore = "reads files")]
 fn scripts() {
     for script in ["growth", "flood", "scan"] {
-        let path = format!("tests/scripts/table/{script}");
+        let path = format!("tests/golden/table/{script}");
         goldenscript::run(&mut Runner::default(), path).unwrap();
     }
 }

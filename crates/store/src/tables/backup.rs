@@ -1,80 +1,86 @@
-//! A partition's part of a backup: its keys as of one moment, handed out in pieces.
+//! One partition's part of a backup: a point-in-time copy of its keys, served in pieces.
 //!
-//! `CLUSTER BACKUP` begins a copy in every partition while it holds a lock on all of them, so all
-//! copies are of one moment. Each has a **token** that no other copy of its partition has, in no term
-//! and no life of any node. A piece is asked for by its token, so it is never of another moment.
+//! `CLUSTER BACKUP` starts a copy in every partition while it holds a lock on all of them, so the
+//! copies are mutually consistent. Each copy has a **token** that is unique within its partition
+//! across all terms and node incarnations. Pieces are requested by token, so a piece never comes
+//! from a different copy.
 //!
-//! A piece is named by its **position** in the stream. Asking for it again gives the same bytes,
-//! until the next one is asked for; so a lost reply costs nothing. The stream is that of
-//! `quorate_partition::snapshot`'s images.
+//! A piece is identified by its **position** in the stream. A repeated request returns the same
+//! bytes until the next piece is requested, so a lost reply can be retried. The stream uses the
+//! format in [`crate::image`].
 
 use super::Tables;
 use crate::eventual::progress::ImageWatermark;
-use crate::table::{Purpose, Table};
+use crate::table::{CopyPurpose, Table};
 use crate::{image, pages};
 use quorate_base::ids::{Incarnation, TableIndex, TableSet};
 
-/// Bytes of a piece at most. Copying one takes a fraction of a millisecond, but for a large item.
+/// The maximum size of a piece in bytes. Copying a piece takes a fraction of a millisecond, unless
+/// it involves a large item.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
 
-/// The backups of one partition: one at a time.
+/// The backup state of a partition, which runs one backup at a time.
 #[derive(Debug, Default)]
 pub(super) struct Backups {
-    /// The latest token that was given out.
+    /// The most recently issued token.
     token: u64,
     current: Option<Backup>,
 }
 
-/// A backup's copy. It stays when it is pulled to its end: the other partitions' may not be.
+/// A backup in progress. It is retained after its last piece has been read, because other
+/// partitions may not have finished.
 #[derive(Debug)]
 struct Backup {
-    /// Who asked for it.
+    /// The name that the requester gave the backup.
     name: u64,
     token: u64,
-    /// Items that the copy has, in all.
+    /// The total number of items in the copy.
     items: u64,
-    /// The part of the stream that was copied and may still be asked for; from `at` on.
+    /// The buffered part of the stream. The bytes from `at` onwards may still be requested.
     bytes: Vec<u8>,
     at: usize,
     /// The position of `bytes[at]` in the stream.
     position: u64,
-    /// The stream's end is in `bytes`.
+    /// Whether the end of the stream has been written to `bytes`.
     is_copied: bool,
-    /// Something was pulled since [`Tables::backup_was_pulled`] was last asked.
+    /// Whether a piece was requested since the last call to [`Tables::backup_was_pulled`].
     is_pulled: bool,
 }
 
-/// What is told of a copy that begins.
+/// The result of starting a backup copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Begun {
-    /// The copy's token.
+pub struct BackupStarted {
+    /// The token that identifies the copy.
     pub token: u64,
-    /// How many items it has.
+    /// The number of items in the copy.
     pub items: u64,
 }
 
 impl Tables {
-    /// Drops a backup of an earlier life or term, whose tokens are never given again.
-    pub fn backups_from(&mut self, life: Incarnation) {
+    /// Abandons any backup from an earlier incarnation or term, and starts a new range of tokens so
+    /// that old ones are never reissued.
+    pub fn reset_backups(&mut self, incarnation: Incarnation) {
         self.abandon_backup();
-        self.backups.token = life.0 << 20;
+        self.backups.token = incarnation.0 << 20;
     }
 
-    /// Begins a copy of all tables as they are now. One of the same name is given up for it: its
-    /// moment was not the whole cluster's. Nothing while one of another name is under way.
-    pub fn begin_backup(&mut self, name: u64) -> Option<Begun> {
+    /// Starts a copy of all tables. Returns `None` if a backup with another name is in progress.
+    ///
+    /// An existing copy with the same name is replaced, because it came from an attempt that was
+    /// not consistent across the cluster.
+    pub fn begin_backup(&mut self, name: u64) -> Option<BackupStarted> {
         self.begin_partial_backup(name, TableSet::default())
     }
 
     /// Like [`Tables::begin_backup`], but leaves out the `skipped` tables.
-    pub fn begin_partial_backup(&mut self, name: u64, skipped: TableSet) -> Option<Begun> {
+    pub fn begin_partial_backup(&mut self, name: u64, skipped: TableSet) -> Option<BackupStarted> {
         if self.backups.current.as_ref().is_some_and(|backup| backup.name != name) {
             return None;
         }
-        self.begin_copy(Purpose::Backup);
+        self.begin_copy(CopyPurpose::Backup);
         for index in skipped.iter() {
             if let Some(table) = &mut self.tables[index.index()] {
-                table.abandon_copy(Purpose::Backup);
+                table.abandon_copy(CopyPurpose::Backup);
             }
         }
         self.backups.token += 1;
@@ -98,11 +104,12 @@ impl Tables {
             is_copied: false,
             is_pulled: true,
         });
-        Some(Begun { token, items })
+        Some(BackupStarted { token, items })
     }
 
-    /// The piece at this position of the copy with this token; empty at the stream's end. Nothing
-    /// if the copy is gone, or the position is neither that of the last piece nor the next one's.
+    /// Returns the piece at `position` in the copy identified by `token`, or an empty slice at the
+    /// end of the stream. Returns `None` if the copy no longer exists, or if `position` is outside
+    /// the buffered range, which covers the last piece and the start of the next.
     pub fn backup_piece(&mut self, token: u64, position: u64) -> Option<&[u8]> {
         let mut backup = self.backups.current.take_if(|backup| backup.token == token)?;
         let skipped = position.checked_sub(backup.position).and_then(|skipped| {
@@ -115,12 +122,13 @@ impl Tables {
             backup.position = position;
             backup.is_pulled = true;
             if backup.bytes.len() - backup.at < PIECE_BYTES && !backup.is_copied {
-                // What is left is short; a large item is not moved for each of its pieces.
+                // Compact the buffer only when little remains, so that a large item is not moved
+                // once per piece.
                 backup.bytes.drain(..backup.at);
                 backup.bytes.shrink_to(2 * PIECE_BYTES);
                 backup.at = 0;
                 let budget = PIECE_BYTES - backup.bytes.len();
-                if !self.copy_some(Purpose::Backup, &mut backup.bytes, budget) {
+                if !self.copy_some(CopyPurpose::Backup, &mut backup.bytes, budget) {
                     pages::put_end(&mut backup.bytes, backup.items);
                     backup.is_copied = true;
                 }
@@ -132,31 +140,36 @@ impl Tables {
         Some(&left[..left.len().min(PIECE_BYTES)])
     }
 
-    /// Gives up the copy of this name, if there is one.
+    /// Abandons the current backup if it has this name.
     pub fn release_backup(&mut self, name: u64) {
         if self.backups.current.as_ref().is_some_and(|backup| backup.name == name) {
             self.abandon_backup();
         }
     }
 
-    /// Gives up the copy, if there is one.
+    /// Abandons the current backup, if any.
     pub fn abandon_backup(&mut self) {
         if self.backups.current.take().is_some() {
-            self.abandon_copy(Purpose::Backup);
+            self.abandon_copy(CopyPurpose::Backup);
         }
     }
 
-    /// If there is a copy: whether anything was pulled of it since this was last asked.
+    /// Returns whether a piece was requested since the last call, or `None` if no backup is in
+    /// progress.
     pub fn backup_was_pulled(&mut self) -> Option<bool> {
         let backup = self.backups.current.as_mut()?;
         Some(std::mem::take(&mut backup.is_pulled))
     }
 
-    /// Bytes that the backup's copy holds: pieces, and what was copied ahead of them because it was
-    /// about to change.
+    /// Returns the memory in bytes that the backup holds: its piece buffer and the data that writes
+    /// forced to be copied early.
     pub fn backup_backlog(&self) -> usize {
         let pieces = self.backups.current.as_ref().map_or(0, |backup| backup.bytes.capacity());
-        pieces + self.held().map(|table: &Table| table.copied_ahead(Purpose::Backup)).sum::<usize>()
+        pieces
+            + self
+                .all_in_memory()
+                .map(|table: &Table| table.copied_ahead(CopyPurpose::Backup))
+                .sum::<usize>()
     }
 }
 
@@ -173,7 +186,7 @@ mod tests {
 
     fn tables() -> Tables {
         let mut tables = Tables::new(KeyHasher::new(7));
-        tables.backups_from(Incarnation(3));
+        tables.reset_backups(Incarnation(3));
         tables
     }
 
@@ -221,7 +234,7 @@ mod tests {
         keys
     }
 
-    /// Pulls everything that is left, changing the tables after each piece.
+    /// Reads the whole stream, calling `change` after each piece.
     fn pull(
         tables: &mut Tables,
         token: u64,
@@ -252,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_is_of_the_moment_at_which_it_began() {
+    fn backup_is_a_point_in_time_copy() {
         let mut tables = tables();
         fill(&mut tables);
         let before = held(&tables);
@@ -262,7 +275,7 @@ mod tests {
         let mut at_snapshot = Keys::new();
         let stream = pull(&mut tables, begun.token, |tables, round| {
             if round == 1 {
-                // Made meanwhile, of another moment.
+                // Start a concurrent snapshot at a different point in time.
                 at_snapshot = held(tables);
                 tables.begin_snapshot();
             }
@@ -287,14 +300,14 @@ mod tests {
         while tables.snapshot_step(&mut snapshot, 10_000) {}
         pages::put_end(&mut snapshot, at_snapshot.len() as u64);
         assert!(read(&snapshot) == at_snapshot);
-        // Nothing is left of either.
+        // Neither copy leaves data behind.
         assert!(tables.backup_backlog() <= 2 * PIECE_BYTES, "{}", tables.backup_backlog());
         while tables.free_some() {}
         assert_eq!((tables.snapshot_backlog(), tables.retired.len()), (0, 0));
     }
 
     #[test]
-    fn a_piece_is_of_the_copy_that_its_token_names() {
+    fn pieces_require_the_current_token() {
         let mut tables = tables();
         fill(&mut tables);
         let first = tables.begin_backup(1).unwrap();
@@ -314,9 +327,9 @@ mod tests {
         assert!(tables.backup_piece(second.token, 0).is_none());
         assert_eq!(tables.backup_backlog(), 0);
 
-        // In another life no token of this one is given.
+        // A new incarnation never reuses the tokens of the previous one.
         let third = tables.begin_backup(2).unwrap();
-        tables.backups_from(Incarnation(4));
+        tables.reset_backups(Incarnation(4));
         assert!(tables.backup_piece(third.token, 0).is_none());
         let fourth = tables.begin_backup(3).unwrap();
         assert!(fourth.token > third.token + 1000);
@@ -325,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_tells_whether_it_is_pulled() {
+    fn backup_reports_whether_it_was_pulled() {
         let mut tables = tables();
         fill(&mut tables);
         assert_eq!(tables.backup_was_pulled(), None);

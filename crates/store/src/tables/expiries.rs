@@ -1,4 +1,4 @@
-//! How long a view of some keys stays valid.
+//! Expiry summaries, which determine how long a read of a set of keys stays valid.
 
 use super::Tables;
 use crate::value::ValueType;
@@ -37,7 +37,8 @@ impl Tables {
             return Expiries { next: None, any_missing: true };
         };
         // A field that has expired but is still stored hides the expiry of the next field.
-        let next = item.soonest().map(|soonest| soonest.max(Millis(now.0.saturating_add(1))));
+        let next =
+            item.earliest_expiry().map(|soonest| soonest.max(Millis(now.0.saturating_add(1))));
         Expiries { next, any_missing: item.encoding().value_type() == ValueType::Hash }
     }
 }

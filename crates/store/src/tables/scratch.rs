@@ -1,21 +1,22 @@
-//! Tables that hold copies of a few keys, for commands that run before anything may change.
+//! Scratch tables, which hold copies of a few keys so that commands can run without changing the
+//! originals.
 
 use super::{KeyRef, Tables};
+use crate::events::{KeyEvent, MISSED};
 use crate::item::Item;
 use crate::key_state::HeldValue;
-use crate::news::{KeyEvent, MISSED};
 use crate::value::ValueBuf;
 use quorate_base::ids::TableIndex;
 use std::collections::BTreeMap;
 
 impl Tables {
-    /// Puts the copy of a key that is not there.
+    /// Inserts a copy of a key. The key must be absent.
     pub fn adopt(&mut self, key: KeyRef<'_>, held: HeldValue) {
         let item = Item::of(key.name, held.value.unpacked(self.hasher), held.expires);
         self.insert(key.table, key.hash, item);
     }
 
-    /// Takes a copy out, expired or not.
+    /// Removes and returns a key's value, even if it has expired.
     pub fn take(&mut self, key: KeyRef<'_>) -> Option<HeldValue> {
         let mut item = self.take_item(key)?;
         let expires = item.as_ref().expires();
@@ -23,31 +24,32 @@ impl Tables {
         Some(HeldValue { value, expires })
     }
 
-    /// Drops these copies, and those that were deleted. That is quick: the originals keep the blocks.
+    /// Drops the copies of `keys` and all deleted data. This is fast, because the originals still
+    /// own the shared blocks.
     pub fn drop_copies<'k>(&mut self, keys: impl Iterator<Item = KeyRef<'k>>) {
         keys.for_each(|key| drop(self.take_item(key)));
-        self.remains.clear();
+        self.garbage.clear();
         self.retired.clear();
         self.expired.clear();
     }
 
-    /// From now on [`Tables::throw`] follows from this seed.
+    /// Seeds the sequence that [`Tables::random`] returns.
     pub fn seed(&mut self, seed: u64) {
-        self.thrown = seed >> 1;
+        self.random_counter = seed >> 1;
     }
 
-    /// The keys that have changed since [`Tables::hear`], each with the codes of its events. Nothing more is
-    /// noted.
-    pub fn take_told(&mut self) -> BTreeMap<(TableIndex, Vec<u8>), Vec<u8>> {
-        let mut told: BTreeMap<_, Vec<u8>> = BTreeMap::new();
-        let events = self.news.take().map(|mut news| news.take()).unwrap_or_default();
+    /// Stops recording events. Returns the keys that changed since [`Tables::record_events`] enabled
+    /// recording, each with its event codes.
+    pub fn take_changed_keys(&mut self) -> BTreeMap<(TableIndex, Vec<u8>), Vec<u8>> {
+        let mut changed: BTreeMap<_, Vec<u8>> = BTreeMap::new();
+        let events = self.events.take().map(|mut news| news.take()).unwrap_or_default();
         for KeyEvent { table, key, event, .. } in events {
             if let Some(key) = key {
-                told.entry((table, key.into_vec())).or_default().push(event.0);
+                changed.entry((table, key.into_vec())).or_default().push(event.0);
             }
         }
-        told.retain(|_, events| events.iter().any(|event| *event != MISSED.0));
-        told
+        changed.retain(|_, events| events.iter().any(|event| *event != MISSED.0));
+        changed
     }
 
     fn take_item(&mut self, key: KeyRef<'_>) -> Option<Item> {

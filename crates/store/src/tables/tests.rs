@@ -10,7 +10,7 @@ fn index(table: u8) -> TableIndex {
     TableIndex::new(table).unwrap()
 }
 
-/// A step of a run against the model. Keys are numbers, so that small ranges make them meet.
+/// One step of a model-based test. Keys are numbers, so that a small range makes steps reuse keys.
 #[derive(Clone, Debug)]
 enum Step {
     Begin { later: u64, access: Access },
@@ -35,7 +35,7 @@ enum Expiry {
     In(u64),
 }
 
-/// What the tables should hold, told by the contract alone.
+/// A reference model of the tables, derived only from their contract.
 #[derive(Default)]
 struct Model {
     items: BTreeMap<(TableIndex, Vec<u8>), HeldValue>,
@@ -45,7 +45,7 @@ struct Model {
 }
 
 impl Model {
-    /// What the key holds; an expired item is removed or noted.
+    /// Returns the key's value. A write removes an expired item, and a read records it.
     fn live(&mut self, at: &(TableIndex, Vec<u8>)) -> Option<&mut HeldValue> {
         let expired = self.items.get(at).is_some_and(|held| expired(held, self.now));
         if expired && self.writes {
@@ -65,7 +65,7 @@ fn expired(held: &HeldValue, now: Millis) -> bool {
     held.expires.is_some_and(|moment| moment <= now)
 }
 
-/// A value that tells steps apart.
+/// Returns a value of `len` bytes that depends on the step number.
 fn bytes(step: usize, len: usize) -> Vec<u8> {
     (0..len).map(|n| (n ^ step.wrapping_mul(31)) as u8).collect()
 }
@@ -147,7 +147,7 @@ fn run(steps: &[(u8, Step)], seed: u64) {
                 tables.clear(table);
                 model.items.retain(|at, _| at.0 != table);
             }
-            // These write, and the operation only reads.
+            // Skip write steps while the current operation is read-only.
             Step::Put { .. }
             | Step::Append { .. }
             | Step::Write { .. }
@@ -172,7 +172,7 @@ fn run(steps: &[(u8, Step)], seed: u64) {
                 let at = at(key);
                 let held = model.live(&at).map(|held| held.clone());
                 assert_eq!(
-                    tables.image(table, &at.1),
+                    tables.key_state(table, &at.1),
                     KeyState { table, key: at.1, held, events: Vec::new() }
                 );
             }
@@ -231,14 +231,15 @@ fn run(steps: &[(u8, Step)], seed: u64) {
             }
         }
         let held = || model.items.iter().filter(|(at, _)| at.0 == table);
-        // Counting the model is slow where it is great.
+        // Counting the model's items is slow when the model is large.
         if model.items.len() < 100 || number % 1000 == 0 {
             assert_eq!(tables.len(table), held().count());
             let volatile = held().filter(|(_, held)| held.expires.is_some()).count();
             assert_eq!(tables.volatile(table), volatile);
         }
     }
-    // Whatever was done, the memory counted is that of the items there are.
+    // After any sequence of steps, the accounted memory must cover the remaining items and return
+    // to zero.
     let items: usize = model
         .items
         .iter()
@@ -258,7 +259,7 @@ fn run(steps: &[(u8, Step)], seed: u64) {
 
 fn step(keys: u16) -> impl Strategy<Value = Step> {
     let key = 0..keys;
-    // Short, long, and around the sizes at which an allocation grows.
+    // Use short and long values, and lengths near the size class boundaries.
     let len = prop_oneof![6 => 0..20usize, 3 => 60..140usize, 1 => 3000..9000usize];
     let expires = prop_oneof![
         2 => Just(None),
@@ -284,7 +285,7 @@ fn step(keys: u16) -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A step, at times one that takes in the whole table.
+/// Generates a step on one key or, occasionally, on a whole table.
 fn mixed(keys: u16) -> impl Strategy<Value = (u8, Step)> {
     let whole = prop_oneof![
         1 => Just(Step::Clear),
@@ -298,7 +299,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn behave_as_their_model(steps in proptest::collection::vec(mixed(12), 1..300), seed: u64) {
+    fn tables_match_the_model(steps in proptest::collection::vec(mixed(12), 1..300), seed: u64) {
         run(&steps, seed);
     }
 }
@@ -311,9 +312,9 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// Keys enough for segments to split; time passes slowly, so few are expired.
+    /// Uses enough keys to split segments. Time advances slowly, so few keys expire.
     #[test]
-    fn behave_as_their_model_when_great(
+    fn large_tables_match_the_model(
         mut steps in proptest::collection::vec((Just(0), step(u16::MAX)), 30_000),
         seed: u64,
     ) {
@@ -342,7 +343,8 @@ fn a_small_item_takes_little_memory() {
     for n in 0..1_000_000u32 {
         let key = format!("key:{n:012}");
         tables.put(table, hasher.hash(key.as_bytes()), key.as_bytes(), &[b'v'; 64], Expires::Never);
-        // All segments split at nearly the same time, so the cost varies as a table grows.
+        // All segments split at nearly the same time, so the memory per key varies as the table
+        // grows.
         if n >= 100_000 && n % 1000 == 0 {
             most = most.max(tables.bytes() as f64 / f64::from(n + 1));
         }
@@ -354,7 +356,7 @@ fn a_small_item_takes_little_memory() {
 }
 
 #[test]
-fn an_expiry_is_moved_no_further_than_can_be_told() {
+fn rebased_expiry_is_capped_at_the_latest_time() {
     let mut tables = Tables::new(KeyHasher::new(1));
     let (table, hash) = (index(0), tables.hasher().hash(b"k"));
     tables.begin(Millis(1), Access::Write);
@@ -365,7 +367,8 @@ fn an_expiry_is_moved_no_further_than_can_be_told() {
     }
 }
 
-/// Fields go as keys do: hidden when their time has come, and removed by the log, some at a time.
+/// Fields expire like keys: they are hidden at their expiry time, and logged operations remove them
+/// in batches.
 #[test]
 fn expired_fields_are_hidden_noted_and_removed() {
     let mut tables = Tables::new(KeyHasher::new(7));
@@ -374,9 +377,9 @@ fn expired_fields_are_hidden_noted_and_removed() {
     tables.begin(Millis(1), Access::Write);
     let edited = tables.edit_hash(key, |hash| {
         hash.set(b"stays", b"");
-        hash.set_until(b"first", b"", Some(Millis(10)));
+        hash.set_with_expiry(b"first", b"", Some(Millis(10)));
         for n in 0..FIELDS_EXPIRED_MAX + 5 {
-            hash.set_until(&n.to_le_bytes(), b"", Some(Millis(20)));
+            hash.set_with_expiry(&n.to_le_bytes(), b"", Some(Millis(20)));
         }
     });
     assert_eq!((edited, tables.volatile(table)), (Ok(()), 1));
@@ -398,7 +401,7 @@ fn expired_fields_are_hidden_noted_and_removed() {
     tables.begin(Millis(20), Access::Write);
     assert_eq!((tables.hash(key).unwrap().len(), tables.volatile(table)), (1, 0));
 
-    // With its last field the key goes.
+    // The key is removed when its last field expires.
     tables.edit_hash(key, |hash| hash.set_expiry(b"stays", Some(Millis(30)))).unwrap();
     tables.begin(Millis(30), Access::Read);
     assert!(tables.get(table, key.hash, name).is_none());
@@ -407,7 +410,7 @@ fn expired_fields_are_hidden_noted_and_removed() {
 }
 
 #[test]
-fn notes_of_expired_keys_are_bounded() {
+fn recorded_expired_keys_are_bounded() {
     let hasher = KeyHasher::new(1);
     let mut tables = Tables::new(hasher);
     let table = TableIndex::default();
@@ -430,7 +433,7 @@ fn notes_of_expired_keys_are_bounded() {
 
 #[test]
 #[should_panic(expected = "an operation that reads does not write")]
-fn a_read_that_writes_is_a_mistake_of_ours() {
+fn write_during_a_read_panics() {
     let mut tables = Tables::new(KeyHasher::new(1));
     tables.begin(Millis(0), Access::Read);
     tables.remove(TableIndex::default(), 0, b"key");
@@ -442,9 +445,12 @@ fn tables_can_move_to_another_thread() {
     send::<Tables>();
 }
 
-/// `at MS` begins writing, `at MS read` begins reading. `put K=V.. [expires=MS|keep]`, `get K..`,
-/// `append K=V..`, `write K LEN`, `expiry K [MS]`, `remove K..`, `clear`, `expire K MS`, `expired`,
-/// `image K`, `install K [V] [expires=MS]`, `sweep`, `keys`, `count`; `table=N` for all.
+/// The golden script runner for tables.
+///
+/// `at MS` begins a write operation, and `at MS read` begins a read. The other commands are
+/// `put K=V.. [expires=MS|keep]`, `get K..`, `append K=V..`, `write K LEN`, `expiry K [MS]`,
+/// `remove K..`, `clear`, `expire K MS`, `expired`, `image K`, `install K [V] [expires=MS]`,
+/// `sweep`, `keys` and `count`. Every command accepts `table=N`.
 struct Runner {
     tables: Tables,
 }
@@ -543,7 +549,7 @@ impl goldenscript::Runner for Runner {
             }
             "image" => {
                 let key = pos(&mut args)?;
-                let held = match tables.image(table, key.as_bytes()).held {
+                let held = match tables.key_state(table, key.as_bytes()).held {
                     Some(held) => show(held.value.borrow().content(), held.expires),
                     None => "absent".into(),
                 };
@@ -581,6 +587,6 @@ impl goldenscript::Runner for Runner {
 fn scripts() {
     for script in ["values", "expiry", "images"] {
         let mut runner = Runner { tables: Tables::new(KeyHasher::new(1)) };
-        goldenscript::run(&mut runner, format!("tests/scripts/table/{script}")).unwrap();
+        goldenscript::run(&mut runner, format!("tests/golden/table/{script}")).unwrap();
     }
 }

@@ -1,19 +1,19 @@
-//! A digest of what a partition's tables hold, as of one operation, made while they go on changing.
+//! A point-in-time digest of a partition's tables, computed while writes continue.
 //!
-//! Replicas of a partition that have applied the same log hold equal contents. An operation that is
-//! logged like any other has each of them begin a copy at the same place of the log; the copy is read as
-//! it is made, a bounded piece at a time, and adds up to a number by the contents alone. Equal replicas
-//! have equal numbers, whatever forms and order their values have.
+//! Replicas that have applied the same log must have equal contents. To check this, a logged
+//! operation makes every replica start a copy at the same log position. The copy is consumed in
+//! bounded steps and summed into a digest. The digest depends only on the contents, not on the
+//! order of the items or on whether a collection is packed.
 
 use super::Tables;
 use crate::pages::{BLOCK_BYTES, BlockKind, PagedItem, PagesReader};
-use crate::table::Purpose;
+use crate::table::CopyPurpose;
 use crate::tables::KeyHasher;
 
-/// Bytes that are copied and read in one step.
+/// The number of bytes that one step copies and hashes.
 const STEP_BYTES: usize = 64 << 10;
 
-/// A digest that is being made.
+/// A digest in progress.
 #[derive(Debug)]
 pub(super) struct Verification {
     token: u64,
@@ -21,16 +21,16 @@ pub(super) struct Verification {
     digest: u64,
 }
 
-/// A digest that is complete.
+/// A completed digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Verified {
-    /// By whom it was asked for: the same on all replicas.
+pub struct ContentDigest {
+    /// The token of the request that started the digest. It is the same on all replicas.
     pub token: u64,
-    /// The digest.
+    /// The sum of the digests of all items.
     pub digest: u64,
 }
 
-/// What equal items have alike.
+/// Returns a hash of the item's table, expiry, key and value.
 fn digest_of(item: &PagedItem<'_>, hasher: KeyHasher) -> u64 {
     let mut line = vec![item.table.into()];
     line.extend_from_slice(&item.expires.map_or(u64::MAX, |at| at.0).to_le_bytes());
@@ -41,18 +41,18 @@ fn digest_of(item: &PagedItem<'_>, hasher: KeyHasher) -> u64 {
 }
 
 impl Tables {
-    /// Begins a digest of all tables as they are now. One that is under way is given up.
+    /// Starts a digest of the current contents, abandoning any digest in progress.
     pub fn begin_verification(&mut self, token: u64) {
-        self.begin_copy(Purpose::Verification);
+        self.begin_copy(CopyPurpose::Verification);
         let reader = PagesReader::of_version(false, self.hasher);
         self.verification = Some(Verification { token, reader, digest: 0 });
     }
 
-    /// Goes on with the digest; false if none is being made.
+    /// Advances the digest by one step. Returns `false` if no digest is in progress.
     pub fn verify_some(&mut self) -> bool {
         let Some(mut verification) = self.verification.take() else { return false };
         let mut blocks = Vec::new();
-        let more = self.copy_some(Purpose::Verification, &mut blocks, STEP_BYTES);
+        let more = self.copy_some(CopyPurpose::Verification, &mut blocks, STEP_BYTES);
         let Verification { reader, digest, token } = &mut verification;
         let hasher = self.hasher;
         let mut rest = &blocks[..];
@@ -77,13 +77,13 @@ impl Tables {
         if more {
             self.verification = Some(verification);
         } else {
-            self.verified = Some(Verified { token: *token, digest: *digest });
+            self.verified = Some(ContentDigest { token: *token, digest: *digest });
         }
         true
     }
 
-    /// The latest digest.
-    pub fn verified(&self) -> Option<Verified> {
+    /// Returns the last completed digest.
+    pub fn verified(&self) -> Option<ContentDigest> {
         self.verified
     }
 }
@@ -99,7 +99,7 @@ mod tests {
         while tables.verify_some() {
             meanwhile(tables);
         }
-        let Verified { token: done, digest } = tables.verified().unwrap();
+        let ContentDigest { token: done, digest } = tables.verified().unwrap();
         assert_eq!(done, token);
         digest
     }
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_contents_have_equal_digests_whatever_happens_meanwhile() {
+    fn digest_ignores_insertion_order_and_concurrent_writes() {
         let (mut one, mut other) = (filled(0..20_000), filled((0..20_000).rev()));
         let expected = digest(&mut one, 7, |_| {});
         let mut number = 0;

@@ -3,7 +3,7 @@ use super::*;
 const LIST: &[u8] = b"list";
 const NONE: [u64; 0] = [];
 
-/// One queue, and what it holds.
+/// A test fixture: one wait queue and the number of elements in its key.
 #[derive(Default)]
 struct Queue {
     waiters: Waiters,
@@ -12,11 +12,11 @@ struct Queue {
 }
 
 fn waiter(node: u16, client: u64) -> Waiter {
-    Waiter { node: NodeId(node), arbiter: 0, client, call: 1, key: 0 }
+    Waiter { node: NodeId(node), worker: 0, client, call: 1, key: 0 }
 }
 
-fn stand(want: &[u8], place: u64) -> Stand<'_> {
-    Stand { table: TableIndex::default(), hash: 7, key: b"jobs", want, place }
+fn stand(want: &[u8], place: u64) -> WaitTarget<'_> {
+    WaitTarget { table: TableIndex::default(), hash: 7, key: b"jobs", want, place }
 }
 
 impl Queue {
@@ -24,35 +24,36 @@ impl Queue {
         self.waiters.wait(waiter(1, client), stand(LIST, place), Millis(self.now)).unwrap()
     }
 
-    /// Whom is told now.
-    fn told(&mut self) -> Vec<u64> {
+    /// Serves the queue and returns the notified clients.
+    fn notified(&mut self) -> Vec<u64> {
         let elements = self.elements;
         self.waiters.serve(Millis(self.now), |_| elements);
-        self.waiters.take_told().iter().map(|waiter| waiter.client).collect()
+        self.waiters.take_notifications().iter().map(|waiter| waiter.client).collect()
     }
 
     fn push(&mut self, elements: usize) -> Vec<u64> {
         self.elements += elements;
         self.waiters.touch(TableIndex::default(), 7);
-        self.told()
+        self.notified()
     }
 
-    /// Comes, pops and leaves, with whoever is told in between.
+    /// Claims the turn, pops an element and leaves. Returns the clients notified after the claim
+    /// and after leaving.
     fn pop(&mut self, client: u64, place: u64) -> (Vec<u64>, Vec<u64>) {
         self.waiters.take(waiter(1, client), stand(LIST, place), 1, Millis(self.now));
-        let between = self.told();
+        let between = self.notified();
         self.elements = self.elements.saturating_sub(1);
         self.waiters.touch(TableIndex::default(), 7);
         self.waiters.leave(waiter(1, client), stand(LIST, place));
-        (between, self.told())
+        (between, self.notified())
     }
 }
 
 #[test]
-fn one_element_tells_the_oldest_and_no_other() {
+fn one_element_notifies_only_the_oldest_client() {
     let mut queue = Queue::default();
     let places: Vec<u64> = (0..1000).map(|client| queue.wait(client, 0)).collect();
-    assert!(places.is_sorted() && queue.told().is_empty());
+    assert!(places.is_sorted() && queue.notified().is_empty());
     assert_eq!(queue.push(1), [0]);
     assert_eq!(queue.pop(0, places[0]), (vec![], vec![]));
     assert_eq!(queue.push(1), [1]);
@@ -63,11 +64,11 @@ fn one_element_tells_the_oldest_and_no_other() {
 }
 
 #[test]
-fn one_that_found_nothing_keeps_its_place() {
+fn client_that_found_nothing_keeps_its_place() {
     let mut queue = Queue::default();
     let (first, second) = (queue.wait(1, 0), queue.wait(2, 0));
     assert_eq!(queue.push(1), [1]);
-    // Another client was faster.
+    // Another client popped the element first.
     queue.elements = 0;
     queue.pop(1, first);
     assert_eq!(queue.wait(1, first), first);
@@ -79,32 +80,32 @@ fn one_that_found_nothing_keeps_its_place() {
 }
 
 #[test]
-fn one_that_leaves_passes_the_turn_on() {
+fn leaving_client_passes_on_the_turn() {
     let mut queue = Queue::default();
     let first = queue.wait(1, 0);
     queue.wait(2, 0);
     assert_eq!(queue.push(1), [1]);
     queue.waiters.leave(waiter(1, 1), stand(LIST, first));
-    assert_eq!(queue.told(), [2]);
-    // This one does not know its place yet.
+    assert_eq!(queue.notified(), [2]);
+    // This client has not received its place yet.
     queue.waiters.leave(waiter(1, 2), stand(LIST, 0));
     assert!(queue.waiters.is_empty());
 }
 
 #[test]
-fn one_that_was_told_and_does_not_come_is_forgotten() {
+fn unresponsive_notified_client_is_dropped() {
     let mut queue = Queue::default();
     let first = queue.wait(1, 0);
     queue.wait(2, 0);
     assert_eq!(queue.push(1), [1]);
-    queue.waiters.pass(Millis(TOLD_MAX_MS - 1));
-    assert_eq!(queue.told(), NONE);
-    queue.now = TOLD_MAX_MS;
-    queue.waiters.pass(Millis(queue.now));
-    assert_eq!(queue.told(), [2]);
-    // It lives after all.
+    queue.waiters.tick(Millis(NOTIFY_TIMEOUT_MS - 1));
+    assert_eq!(queue.notified(), NONE);
+    queue.now = NOTIFY_TIMEOUT_MS;
+    queue.waiters.tick(Millis(queue.now));
+    assert_eq!(queue.notified(), [2]);
+    // The dropped client is still alive and registers again.
     queue.wait(1, first);
-    assert_eq!(queue.told(), [1], "it does not wait for a client with a later place");
+    assert_eq!(queue.notified(), [1], "it does not wait for a client with a later place");
 }
 
 #[test]
@@ -117,7 +118,7 @@ fn a_client_that_is_behind_is_notified_once_when_the_key_is_emptied() {
     queue.waiters.note_behind(waiter(1, 3), stand(LIST, last));
     queue.waiters.leave(waiter(1, 1), stand(LIST, first));
     queue.waiters.serve(Millis(0), |_| 0);
-    let told = queue.waiters.take_told();
+    let told = queue.waiters.take_notifications();
     assert!(matches!(told[..], [one] if one.client == 3 && one.is_drained()), "{told:?}");
     assert_eq!(told[0].key_index(), 0);
     queue.elements = 0;
@@ -126,41 +127,41 @@ fn a_client_that_is_behind_is_notified_once_when_the_key_is_emptied() {
 }
 
 #[test]
-fn a_deadline_counts_for_its_own_turn() {
+fn deadline_applies_only_to_its_own_turn() {
     let mut queue = Queue::default();
     let first = queue.wait(1, 0);
     assert_eq!(queue.push(1), [1]);
-    queue.now = TOLD_MAX_MS - 1;
+    queue.now = NOTIFY_TIMEOUT_MS - 1;
     queue.wait(1, first);
-    assert_eq!(queue.told(), [1], "it is told again");
-    queue.waiters.pass(Millis(TOLD_MAX_MS));
+    assert_eq!(queue.notified(), [1], "it is told again");
+    queue.waiters.tick(Millis(NOTIFY_TIMEOUT_MS));
     assert_eq!(queue.waiters.len(), 1);
     queue.waiters.take(waiter(1, 1), stand(LIST, first), 1, Millis(queue.now));
-    queue.waiters.pass(Millis(queue.now + TOLD_MAX_MS));
+    queue.waiters.tick(Millis(queue.now + NOTIFY_TIMEOUT_MS));
     assert_eq!(queue.waiters.len(), 1);
-    queue.waiters.pass(Millis(queue.now + TAKES_MAX_MS));
+    queue.waiters.tick(Millis(queue.now + CLAIM_TIMEOUT_MS));
     assert!(queue.waiters.is_empty());
 }
 
 #[test]
-fn clients_of_a_node_that_does_not_answer_are_passed_over() {
+fn clients_of_a_suspected_node_are_skipped() {
     let mut queue = Queue::default();
     let place = queue.waiters.wait(waiter(2, 1), stand(LIST, 0), Millis(0)).unwrap();
     queue.wait(2, 0);
     assert_eq!(queue.push(1), [1]);
     queue.waiters.suspect(NodeId(2), true);
-    assert_eq!(queue.told(), [2]);
+    assert_eq!(queue.notified(), [2]);
     queue.waiters.leave(waiter(1, 2), stand(LIST, 0));
-    assert_eq!(queue.told(), NONE);
+    assert_eq!(queue.notified(), NONE);
     queue.waiters.suspect(NodeId(2), false);
-    assert_eq!(queue.told(), [1]);
+    assert_eq!(queue.notified(), [1]);
     queue.waiters.forget_node(NodeId(2));
     queue.waiters.leave(waiter(2, 1), stand(LIST, place));
     assert!(queue.waiters.is_empty() && queue.waiters.bytes() == 0);
 }
 
 #[test]
-fn all_are_told_of_what_all_can_read() {
+fn shared_data_notifies_all_clients() {
     let mut queue = Queue::default();
     for client in 0..10 {
         queue.wait(client, 0);
@@ -171,26 +172,26 @@ fn all_are_told_of_what_all_can_read() {
 }
 
 #[test]
-fn who_wants_something_else_does_not_wait_for_these() {
+fn different_wants_have_independent_queues() {
     let mut queue = Queue::default();
     queue.wait(1, 0);
     queue.waiters.wait(waiter(1, 2), stand(b"sorted set", 0), Millis(0)).unwrap();
     queue.waiters.serve(Millis(0), |stand| usize::from(stand.want != LIST));
-    assert_eq!(queue.waiters.take_told(), [waiter(1, 2)]);
-    assert!(!queue.waiters.is_stirred());
+    assert_eq!(queue.waiters.take_notifications(), [waiter(1, 2)]);
+    assert!(!queue.waiters.has_work());
 }
 
 #[test]
-fn one_that_asks_is_told_at_once() {
+fn caller_can_take_its_own_notification() {
     let mut queue = Queue { elements: 2, ..Queue::default() };
     queue.wait(1, 0);
     queue.waiters.serve(Millis(0), |_| 2);
-    assert!(queue.waiters.is_stirred() && queue.waiters.tell(waiter(1, 1)));
-    assert!(!queue.waiters.is_stirred() && !queue.waiters.tell(waiter(1, 1)));
+    assert!(queue.waiters.has_work() && queue.waiters.take_notification(waiter(1, 1)));
+    assert!(!queue.waiters.has_work() && !queue.waiters.take_notification(waiter(1, 1)));
 }
 
 #[test]
-fn places_go_on_after_those_of_earlier_leaders() {
+fn new_places_follow_those_of_earlier_leaders() {
     let (mut before, mut after) = (Queue::default(), Queue { now: 5, ..Queue::default() });
     let old = (before.wait(1, 0), before.wait(2, 0));
     let new = after.wait(3, 0);
@@ -202,33 +203,33 @@ fn places_go_on_after_those_of_earlier_leaders() {
     assert_eq!(after.push(1), [2]);
 }
 
-/// The places of those who waited at the leader before are kept for them, also by one that comes at
-/// once and finds something.
+/// The previous leader's clients keep their priority, even over a new client that arrives
+/// immediately and finds an element.
 #[test]
-fn a_new_leader_waits_for_all_who_waited() {
+fn new_leader_waits_for_clients_to_register_again() {
     let mut queue =
         Queue { waiters: Waiters::of_new_leader(Millis(5_000)), elements: 1, now: 5_000 };
     let old = 4_000 << 20;
     queue.wait(3, 0);
     queue.wait(2, old + 2);
-    assert_eq!(queue.told(), NONE);
-    queue.now += GATHER_MS - 1;
+    assert_eq!(queue.notified(), NONE);
+    queue.now += GRACE_PERIOD_MS - 1;
     queue.wait(1, old + 1);
-    queue.waiters.pass(Millis(queue.now));
-    assert_eq!(queue.told(), NONE);
-    assert!(!queue.waiters.is_stirred(), "no turn is wanted for what cannot go on yet");
+    queue.waiters.tick(Millis(queue.now));
+    assert_eq!(queue.notified(), NONE);
+    assert!(!queue.waiters.has_work(), "no turn is wanted for what cannot go on yet");
     queue.now += 1;
-    queue.waiters.pass(Millis(queue.now));
-    assert!(queue.waiters.is_stirred());
-    assert_eq!(queue.told(), [1]);
+    queue.waiters.tick(Millis(queue.now));
+    assert!(queue.waiters.has_work());
+    assert_eq!(queue.notified(), [1]);
     assert_eq!(queue.pop(1, old + 1), (vec![], vec![]));
     assert_eq!(queue.push(1), [2]);
 }
 
-/// A client may wait for one stream behind four thousand ids. Where the stream has not changed, only the
-/// queues are looked at whose clients have.
+/// A client may wait on one stream with 4,000 different ids. If the stream has not changed, only
+/// the queues whose waiters changed are checked.
 #[test]
-fn a_queue_is_looked_at_for_its_own_clients() {
+fn waiter_change_checks_only_its_own_queue() {
     const MANY: u64 = 4_000;
     let mut waiters = Waiters::default();
     let mut looked = 0;

@@ -1,7 +1,7 @@
 //! The partitions that no node can reach, according to the `/status` of the nodes that answer.
 
 use super::Node;
-use quorate_commands::facts::runs;
+use quorate_commands::stats::runs;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,17 +1,17 @@
-//! Backups: all keys of a cluster at one moment, as files.
+//! Point-in-time backups of a whole cluster.
 //!
-//! `CLUSTER BACKUP` locks every partition, has each begin a copy of itself, and returns: that is the
-//! moment. The copies are then pulled piece by piece while the cluster goes on serving, so neither
-//! side ever holds more than pieces. A file a partition takes its image as it comes;
-//! `manifest.json`, written last, is what makes the directory a backup.
+//! `CLUSTER BACKUP` locks every partition, starts a snapshot of each, and returns. This fixes the
+//! backup's point in time. The snapshots are then downloaded in chunks while the cluster keeps
+//! serving, so neither side buffers a whole snapshot. Each partition goes to its own file.
+//! `manifest.json` is written last and marks the backup as complete.
 //!
-//! A copy is gone when its leader changes. Then the backup has no moment any more, and a new one is
-//! begun.
+//! A partition's snapshot is lost when its leader changes. The whole backup then restarts at a new
+//! point in time.
 
-use super::asker::{Asker, Request, passes};
-use super::image::{Found, inspect};
+use super::image::{BackupFileSummary, inspect};
 use super::manifest::{Image, MANIFEST, Manifest, image_name};
-use super::{Cluster, Node, availability, functions, said, show};
+use super::retry::{Request, RetryingClient, is_transient};
+use super::{Cluster, Node, availability, functions, show, unexpected_reply};
 use crate::output;
 use quorate_base::ids::TABLES;
 use quorate_resp::Value;
@@ -24,27 +24,27 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Backups that are begun anew, because a copy was gone, at most.
-const MOMENTS_MAX: u32 = 5;
+/// The maximum number of attempts. A new attempt starts whenever a snapshot is lost.
+const ATTEMPTS_MAX: u32 = 5;
 
-/// Pieces that are asked for together: less than a megabyte of replies, which is less than any
-/// sensible `limits.output_buffer`.
-const PULLS_TOGETHER: usize = 3;
+/// The number of chunks requested per pipeline. The replies total less than a megabyte, which is
+/// below any reasonable `limits.output_buffer`.
+const PIPELINE_DEPTH: usize = 3;
 
-/// How often progress is told.
-const PROGRESS: Duration = Duration::from_secs(1);
+/// The interval between progress messages.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why a backup did not come about.
+/// The reason that a backup attempt failed.
 enum Failure {
-    /// A copy is gone: another backup may succeed.
-    Gone(String),
-    /// There is nothing more to be done.
-    Final(String),
+    /// The point-in-time snapshot was lost. Another attempt may succeed.
+    SnapshotLost(String),
+    /// A permanent error.
+    Fatal(String),
 }
 
 impl From<String> for Failure {
     fn from(why: String) -> Failure {
-        Failure::Final(why)
+        Failure::Fatal(why)
     }
 }
 
@@ -69,10 +69,10 @@ impl Job<'_> {
 
     /// Waits until all needed partitions are available. An earlier attempt would lock the available
     /// partitions, and block their writers, until it timed out.
-    fn wait_for_partitions(&self, asker: &mut Asker<'_>) -> Result<(), String> {
+    fn wait_for_partitions(&self, client: &mut RetryingClient<'_>) -> Result<(), String> {
         let mut nodes = self.cluster.nodes.clone();
         loop {
-            nodes.iter_mut().for_each(Node::look);
+            nodes.iter_mut().for_each(Node::refresh_status);
             let mut missing = availability::unavailable(&nodes);
             missing.retain(|one| one.tables.iter().any(|table| !self.skipped.contains(table)));
             if missing.is_empty() {
@@ -85,7 +85,7 @@ impl Job<'_> {
                 let list: Vec<String> = tables.iter().map(ToString::to_string).collect();
                 why += &format!("; --skip-tables {} backs up the other tables", list.join(","));
             }
-            asker.wait(&why)?;
+            client.back_off(&why)?;
         }
     }
 }
@@ -95,26 +95,28 @@ pub(super) fn take(
     cluster: &Cluster,
     dir: &Path,
     skipped: &[u8],
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), String> {
     prepare(dir)?;
-    let mut asker = Asker::new(cluster, patience);
-    // No other process has it: how the map of this one is hashed is drawn by chance.
+    let mut client = RetryingClient::new(cluster, timeout);
+    // `RandomState` is randomly seeded, which makes the name unique to this process.
     let name = format!("{:016x}", RandomState::new().hash_one(std::process::id()));
     let job = Job { cluster, name, skipped };
-    let mut moments = 1;
+    let mut attempts = 1;
     let copied = loop {
-        match copy(&mut asker, &job, dir) {
-            Err(Failure::Gone(why)) if moments < MOMENTS_MAX => {
-                output::tell(&format!("{why}; the backup is begun anew"));
-                moments += 1;
+        match copy(&mut client, &job, dir) {
+            Err(Failure::SnapshotLost(why)) if attempts < ATTEMPTS_MAX => {
+                output::eprint_line(&format!("{why}; the backup is begun anew"));
+                attempts += 1;
             }
-            Err(Failure::Gone(why)) => break Err(format!("{why} ({moments} backups begun)")),
-            Err(Failure::Final(why)) => break Err(why),
+            Err(Failure::SnapshotLost(why)) => {
+                break Err(format!("{why} ({attempts} backups begun)"));
+            }
+            Err(Failure::Fatal(why)) => break Err(why),
             Ok(copied) => break Ok(copied),
         }
     };
-    release(&mut asker, &job);
+    release(&mut client, &job);
     let (images, functions) = copied.inspect_err(|_| clear(dir))?;
     let skipped_tables = skipped.to_vec();
     let manifest = Manifest {
@@ -131,12 +133,12 @@ pub(super) fn take(
     ))
 }
 
-/// Makes the directory, which must not hold anything.
+/// Creates the backup directory. Fails if it exists and is not empty.
 fn prepare(dir: &Path) -> Result<(), String> {
     let problem = |error: std::io::Error| format!("{}: {error}", dir.display());
     fs::create_dir_all(dir).map_err(problem)?;
     if fs::read_dir(dir).map_err(problem)?.next().is_none() {
-        // The directory's own name has to be there after a power cut, too.
+        // Sync the parent, so that the new directory survives a power loss.
         let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
         let parent = parent.unwrap_or(Path::new("."));
         return File::open(parent).and_then(|parent| parent.sync_all()).map_err(problem);
@@ -148,38 +150,39 @@ fn prepare(dir: &Path) -> Result<(), String> {
     Err(format!("{} is not empty{what}: a backup takes a new directory", dir.display()))
 }
 
-/// Removes the images of a backup that has failed, so that it can be repeated.
+/// Removes the files of a failed backup, so that the directory can be reused.
 fn clear(dir: &Path) {
     for number in 0.. {
-        // What stays is no backup, for it has no manifest.
+        // Any leftover files cannot be mistaken for a backup, because there is no manifest.
         if fs::remove_file(dir.join(image_name(number))).is_err() {
             return;
         }
     }
 }
 
-/// A partition's copy, as far as it is pulled.
-struct Pull {
-    /// The number of its image file.
+/// The download state of one partition's snapshot.
+struct SnapshotDownload {
+    /// The number in the name of the backup file.
     number: usize,
     partition: i64,
     token: String,
     keys: u64,
     path: PathBuf,
     position: u64,
-    is_whole: bool,
+    is_complete: bool,
 }
 
-impl Pull {
+impl SnapshotDownload {
     fn request(&self) -> Request {
         let (partition, position) = (self.partition.to_string(), self.position.to_string());
         request(&["CLUSTER", "IMAGE", &partition, &self.token, &position])
     }
 
-    /// Appends the next piece. The file is opened for it: there may be thousands of them.
+    /// Appends the next chunk; an empty chunk marks the end. The file is reopened for each chunk,
+    /// because there may be thousands of files.
     fn append(&mut self, piece: &[u8]) -> Result<(), String> {
         if piece.is_empty() {
-            self.is_whole = true;
+            self.is_complete = true;
             return Ok(());
         }
         let append = || File::options().append(true).open(&self.path)?.write_all(piece);
@@ -188,13 +191,13 @@ impl Pull {
         Ok(())
     }
 
-    /// Has the file survive a power cut, and reads it back.
+    /// Syncs the file, then reads it back to verify its size and key count.
     fn finish(&self) -> Result<Image, String> {
         let path = self.path.display();
         File::open(&self.path)
             .and_then(|file| file.sync_all())
             .map_err(|error| format!("{path}: {error}"))?;
-        let Found { bytes, keys, crc32 } = inspect(&self.path, &mut |_| ())?;
+        let BackupFileSummary { bytes, keys, crc32 } = inspect(&self.path, &mut |_| ())?;
         match (bytes, keys) == (self.position, self.keys) {
             true => Ok(Image { file: image_name(self.number), bytes, keys, crc32 }),
             false => Err(format!("{path}: {keys} keys of {} in {bytes} bytes", self.keys)),
@@ -206,89 +209,102 @@ fn request(words: &[&str]) -> Request {
     words.iter().map(|word| word.as_bytes().to_vec()).collect()
 }
 
-/// Copies the cluster as of one moment: its keys and its functions.
+/// Makes one backup attempt. Returns the written files and the function libraries, both from the
+/// same point in time.
 fn copy(
-    asker: &mut Asker<'_>,
+    client: &mut RetryingClient<'_>,
     job: &Job<'_>,
     dir: &Path,
 ) -> Result<(Vec<Image>, Option<String>), Failure> {
-    job.wait_for_partitions(asker)?;
-    let functions = functions::dump(asker)?;
-    let mut pulls = begin(asker, job, dir)?;
-    if functions::dump(asker)? != functions {
-        return Err(Failure::Gone("the functions have changed at that moment".into()));
+    job.wait_for_partitions(client)?;
+    let functions = functions::dump(client)?;
+    let mut pulls = begin(client, job, dir)?;
+    if functions::dump(client)? != functions {
+        return Err(Failure::SnapshotLost("the functions have changed at that moment".into()));
     }
     let keys: u64 = pulls.iter().map(|pull| pull.keys).sum();
-    output::tell(&format!("backing up {keys} keys of {} partitions", pulls.len()));
-    let mut told = Instant::now();
-    // Round and round, so that no copy is left alone for long.
-    while pulls.iter().any(|pull| !pull.is_whole) {
-        let mut open: Vec<&mut Pull> = pulls.iter_mut().filter(|pull| !pull.is_whole).collect();
-        for together in open.chunks_mut(PULLS_TOGETHER) {
-            pull(asker, together)?;
+    output::eprint_line(&format!("backing up {keys} keys of {} partitions", pulls.len()));
+    let mut last_report = Instant::now();
+    // Download round-robin, because the cluster discards a snapshot that stays idle for too long.
+    while pulls.iter().any(|pull| !pull.is_complete) {
+        let mut open: Vec<&mut SnapshotDownload> =
+            pulls.iter_mut().filter(|pull| !pull.is_complete).collect();
+        for together in open.chunks_mut(PIPELINE_DEPTH) {
+            pull(client, together)?;
         }
-        if told.elapsed() >= PROGRESS {
-            told = Instant::now();
+        if last_report.elapsed() >= PROGRESS_INTERVAL {
+            last_report = Instant::now();
             let bytes: u64 = pulls.iter().map(|pull| pull.position).sum();
-            let (whole, all) = (pulls.iter().filter(|pull| pull.is_whole).count(), pulls.len());
-            output::tell(&format!("{} MiB, {whole} of {all} partitions whole", bytes >> 20));
+            let (whole, all) = (pulls.iter().filter(|pull| pull.is_complete).count(), pulls.len());
+            output::eprint_line(&format!("{} MiB, {whole} of {all} partitions whole", bytes >> 20));
         }
     }
-    Ok((pulls.iter().map(Pull::finish).collect::<Result<_, _>>()?, functions))
+    Ok((pulls.iter().map(SnapshotDownload::finish).collect::<Result<_, _>>()?, functions))
 }
 
-/// Gives the copies up. Once: those that are not pulled are given up anyway.
-fn release(asker: &mut Asker<'_>, job: &Job<'_>) {
-    let _ = asker.ask_once(&[job.request("RELEASE")]);
+/// Releases the snapshots. There is no retry, because idle snapshots expire anyway.
+fn release(client: &mut RetryingClient<'_>, job: &Job<'_>) {
+    let _ = client.call_once(&[job.request("RELEASE")]);
 }
 
-/// Begins the copies: of the moment at which this is answered, or just before.
-fn begin(asker: &mut Asker<'_>, job: &Job<'_>, dir: &Path) -> Result<Vec<Pull>, Failure> {
+/// Starts a snapshot of every partition. All snapshots reflect one instant, at or shortly before
+/// the reply.
+fn begin(
+    client: &mut RetryingClient<'_>,
+    job: &Job<'_>,
+    dir: &Path,
+) -> Result<Vec<SnapshotDownload>, Failure> {
     let begin = [job.request("BACKUP")];
     let copies = loop {
-        let why = match asker.ask_once(&begin).map(|answers| answers.into_iter().next()) {
+        let why = match client.call_once(&begin).map(|answers| answers.into_iter().next()) {
             Ok(Some(Value::Array(copies))) => break copies,
-            Ok(Some(Value::Error(error))) if passes(&error) => error,
-            Ok(other) => return Err(Failure::Final(said(&other.unwrap_or(Value::Nil)))),
+            Ok(Some(Value::Error(error))) if is_transient(&error) => error,
+            Ok(other) => {
+                return Err(Failure::Fatal(unexpected_reply(&other.unwrap_or(Value::Nil))));
+            }
             Err(lost) => lost,
         };
-        // Of two backups that wait for each other's copies, neither would ever begin.
-        release(asker, job);
-        job.wait_for_partitions(asker)?;
-        asker.wait(&why)?;
+        // Release before retrying. Otherwise two concurrent backups could each wait forever for the
+        // other's snapshots.
+        release(client, job);
+        job.wait_for_partitions(client)?;
+        client.back_off(&why)?;
     };
-    asker.advanced();
+    client.record_progress();
     let mut pulls = Vec::new();
     for (number, copy) in copies.into_iter().enumerate() {
-        let Value::Array(copy) = copy else { return Err(Failure::Final(said(&copy))) };
+        let Value::Array(copy) = copy else { return Err(Failure::Fatal(unexpected_reply(&copy))) };
         let [Value::Bulk(token), Value::Int(keys), Value::Int(partition)] = copy.as_slice() else {
-            return Err(Failure::Final("an answer of the wrong kind".into()));
+            return Err(Failure::Fatal("an answer of the wrong kind".into()));
         };
         let token = String::from_utf8_lossy(token).into_owned();
         let (keys, path) = (keys.unsigned_abs(), dir.join(image_name(number)));
-        // What an earlier moment left is of no use.
+        // Truncate any file left by an earlier attempt.
         File::create(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-        pulls.push(Pull {
+        pulls.push(SnapshotDownload {
             number,
             partition: *partition,
             token,
             keys,
             path,
             position: 0,
-            is_whole: false,
+            is_complete: false,
         });
     }
     Ok(pulls)
 }
 
-/// Pulls a piece of each.
-fn pull(asker: &mut Asker<'_>, pulls: &mut [&mut Pull]) -> Result<(), Failure> {
-    let mut open: Vec<&mut &mut Pull> = pulls.iter_mut().collect();
+/// Downloads one chunk of each snapshot in `pulls`.
+fn pull(
+    client: &mut RetryingClient<'_>,
+    pulls: &mut [&mut SnapshotDownload],
+) -> Result<(), Failure> {
+    let mut open: Vec<&mut &mut SnapshotDownload> = pulls.iter_mut().collect();
     while !open.is_empty() {
         let requests: Vec<Request> = open.iter().map(|pull| pull.request()).collect();
         let mut why = None;
-        match asker.ask_once(&requests) {
-            // A lost piece is asked for again: the partition has it still.
+        match client.call_once(&requests) {
+            // A lost chunk can be requested again, because the partition still has it.
             Err(lost) => why = Some(lost),
             Ok(answers) => {
                 let mut left = Vec::new();
@@ -296,21 +312,21 @@ fn pull(asker: &mut Asker<'_>, pulls: &mut [&mut Pull]) -> Result<(), Failure> {
                     match answer {
                         Value::Bulk(piece) => pull.append(&piece)?,
                         Value::Error(error) if error.starts_with("NOCOPY") => {
-                            return Err(Failure::Gone(error));
+                            return Err(Failure::SnapshotLost(error));
                         }
-                        Value::Error(error) if passes(&error) => {
+                        Value::Error(error) if is_transient(&error) => {
                             why = Some(error);
                             left.push(pull);
                         }
-                        other => return Err(Failure::Final(said(&other))),
+                        other => return Err(Failure::Fatal(unexpected_reply(&other))),
                     }
                 }
                 open = left;
             }
         }
         match why {
-            Some(why) => asker.wait(&why)?,
-            None => asker.advanced(),
+            Some(why) => client.back_off(&why)?,
+            None => client.record_progress(),
         }
     }
     Ok(())
@@ -324,12 +340,12 @@ mod tests {
     use crate::admin::restore::verify;
     use quorate_base::ids::{Incarnation, Millis, TableIndex};
     use quorate_store::tables::Access;
-    use quorate_store::tables::{Begun, Expires, KeyHasher, Tables};
+    use quorate_store::tables::{BackupStarted, Expires, KeyHasher, Tables};
     use tempfile::TempDir;
 
     const KEYS: u64 = 4_000;
 
-    /// Two partitions, whose values are all of one round.
+    /// Overwrites every key in both partitions with a value that consists of the byte `round`.
     fn put_all(partitions: &mut [Tables; 2], round: u8) {
         for tables in partitions {
             for n in 0..KEYS {
@@ -341,26 +357,27 @@ mod tests {
         }
     }
 
-    /// What the cluster does to the n-th request for a piece.
+    /// The fake cluster's behaviour on one chunk request.
     #[derive(Clone, Copy)]
-    enum Mood {
-        Well,
-        /// The connection ends before, or after, it is carried out.
+    enum ChunkFault {
+        Healthy,
+        /// The connection closes before the request is executed. `CutAfter` closes it afterwards.
         CutBefore,
         CutAfter,
         Refused(&'static str),
         /// The partition's leader changes.
-        Deposed,
+        LeaderChanged,
     }
 
-    /// Longer than any machine is slow.
-    const PATIENCE: Duration = Duration::from_secs(60);
+    /// A timeout long enough for the slowest test machine.
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// Backs up a cluster that does so: what came of it, and what was begun and released.
+    /// Backs up a fake cluster that handles the nth chunk request according to `mood(n)`. Returns
+    /// the result and a log of the backups started and released.
     fn back_up(
-        patience: Duration,
+        timeout: Duration,
         dir: &Path,
-        mood: fn(u64) -> Mood,
+        fault: fn(u64) -> ChunkFault,
     ) -> (Result<(), String>, Vec<&'static str>) {
         let mut partitions = [7, 8].map(|seed| Tables::new(KeyHasher::new(seed)));
         put_all(&mut partitions, 0);
@@ -373,10 +390,10 @@ mod tests {
                     log.push("begun");
                     let mut reply = "*2\r\n".to_owned();
                     for (id, tables) in partitions.iter_mut().enumerate() {
-                        let Begun { token, items } = tables.begin_backup(hex(2)).unwrap();
+                        let BackupStarted { token, items } = tables.begin_backup(hex(2)).unwrap();
                         reply += &format!("*3\r\n$16\r\n{token:016x}\r\n:{items}\r\n:{id}\r\n");
                     }
-                    // Everything changes after the moment.
+                    // Overwrite all keys after the backup's point in time.
                     round += 1;
                     put_all(&mut partitions, round);
                     Some(reply.into_bytes())
@@ -385,18 +402,20 @@ mod tests {
                     pieces += 1;
                     let number: usize = text(2).parse().unwrap();
                     let tables = &mut partitions[number];
-                    let mood = mood(pieces);
-                    match mood {
-                        Mood::CutBefore => return None,
-                        Mood::Refused(error) => return Some(format!("-{error}\r\n").into_bytes()),
-                        Mood::Deposed => tables.backups_from(Incarnation(pieces)),
-                        Mood::Well | Mood::CutAfter => {}
+                    let fault = fault(pieces);
+                    match fault {
+                        ChunkFault::CutBefore => return None,
+                        ChunkFault::Refused(error) => {
+                            return Some(format!("-{error}\r\n").into_bytes());
+                        }
+                        ChunkFault::LeaderChanged => tables.reset_backups(Incarnation(pieces)),
+                        ChunkFault::Healthy | ChunkFault::CutAfter => {}
                     }
                     let piece = tables.backup_piece(hex(3), text(4).parse().unwrap());
                     let Some(piece) = piece else { return Some(b"-NOCOPY gone\r\n".to_vec()) };
                     let head = format!("${}\r\n", piece.len());
                     let reply = [head.as_bytes(), piece, b"\r\n"].concat();
-                    (!matches!(mood, Mood::CutAfter)).then_some(reply)
+                    (!matches!(fault, ChunkFault::CutAfter)).then_some(reply)
                 }
                 "RELEASE" => {
                     log.push("released");
@@ -406,12 +425,12 @@ mod tests {
                 other => panic!("{other}"),
             }
         };
-        let taken = fake::cluster(&mut answer, |cluster| take(cluster, dir, &[], patience));
+        let taken = fake::cluster(&mut answer, |cluster| take(cluster, dir, &[], timeout));
         assert!(partitions.iter().all(|tables| tables.backup_backlog() == 0), "all is released");
         (taken, log)
     }
 
-    /// The rounds of which the backup has values.
+    /// Returns the rounds whose values appear in the backup.
     fn rounds(dir: &Path) -> Vec<u8> {
         assert!(verify(dir).is_ok());
         let mut rounds = Vec::new();
@@ -426,25 +445,25 @@ mod tests {
     }
 
     #[test]
-    fn pieces_that_are_lost_or_refused_are_pulled_again() {
+    fn lost_or_rejected_chunks_are_retried() {
         let folder = TempDir::new().unwrap();
-        let (taken, log) = back_up(PATIENCE, folder.path(), |piece| match piece {
-            2 => Mood::CutBefore,
-            4 => Mood::CutAfter,
-            5 => Mood::Refused("CLUSTERDOWN partition 1 has no leader"),
-            6 => Mood::Refused("TRYAGAIN not now"),
-            _ => Mood::Well,
+        let (taken, log) = back_up(TIMEOUT, folder.path(), |piece| match piece {
+            2 => ChunkFault::CutBefore,
+            4 => ChunkFault::CutAfter,
+            5 => ChunkFault::Refused("CLUSTERDOWN partition 1 has no leader"),
+            6 => ChunkFault::Refused("TRYAGAIN not now"),
+            _ => ChunkFault::Healthy,
         });
         assert_eq!((taken, log), (Ok(()), vec!["begun", "released"]));
         assert_eq!(rounds(folder.path()), [0]);
     }
 
     #[test]
-    fn a_backup_that_lost_a_copy_is_begun_anew_at_another_moment() {
+    fn backup_restarts_after_losing_a_snapshot() {
         let folder = TempDir::new().unwrap();
-        let (taken, log) = back_up(PATIENCE, folder.path(), |piece| match piece {
-            3 | 6 => Mood::Deposed,
-            _ => Mood::Well,
+        let (taken, log) = back_up(TIMEOUT, folder.path(), |piece| match piece {
+            3 | 6 => ChunkFault::LeaderChanged,
+            _ => ChunkFault::Healthy,
         });
         assert_eq!((taken, log), (Ok(()), vec!["begun", "begun", "begun", "released"]));
         assert_eq!(rounds(folder.path()), [2]);
@@ -452,13 +471,16 @@ mod tests {
 
     #[test]
     fn a_backup_that_fails_leaves_nothing_behind() {
-        for (mood, words) in [
-            ((|_| Mood::Deposed) as fn(u64) -> Mood, "NOCOPY gone (5 backups begun)"),
-            (|_| Mood::Refused("CLUSTERDOWN no leader"), "CLUSTERDOWN no leader (after"),
-            (|_| Mood::Refused("ERR what is this"), "ERR what is this"),
+        for (fault, words) in [
+            (
+                (|_| ChunkFault::LeaderChanged) as fn(u64) -> ChunkFault,
+                "NOCOPY gone (5 backups begun)",
+            ),
+            (|_| ChunkFault::Refused("CLUSTERDOWN no leader"), "CLUSTERDOWN no leader (after"),
+            (|_| ChunkFault::Refused("ERR what is this"), "ERR what is this"),
         ] {
             let folder = TempDir::new().unwrap();
-            let (taken, _) = back_up(Duration::ZERO, folder.path(), mood);
+            let (taken, _) = back_up(Duration::ZERO, folder.path(), fault);
             let why = taken.unwrap_err();
             assert!(why.starts_with(words), "{why}");
             assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);

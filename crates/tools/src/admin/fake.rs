@@ -1,19 +1,20 @@
-//! A cluster of one node that does what a test says: nothing of it is real but the connection.
+//! A fake single-node cluster for tests. The TCP connection is real, and a callback supplies the
+//! replies.
 
 use super::{Cluster, Node};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::thread;
 
-/// What ends the node.
+/// The command that stops the fake node.
 const STOP: &[u8] = b"STOP";
 
-/// What becomes of a request: its reply, or none, which ends the connection. It is told the number of
-/// the connection.
-pub(super) type Answer<'a> = &'a mut (dyn FnMut(usize, &[Vec<u8>]) -> Option<Vec<u8>> + Send);
+/// A request handler. It receives the connection number and the arguments, and returns the reply,
+/// or `None` to close the connection.
+pub(super) type FakeHandler<'a> = &'a mut (dyn FnMut(usize, &[Vec<u8>]) -> Option<Vec<u8>> + Send);
 
-/// Runs `act` on a cluster whose only node answers so.
-pub(super) fn cluster<T>(answer: Answer<'_>, act: impl FnOnce(&Cluster) -> T) -> T {
+/// Runs `act` against a cluster whose only node handles requests with `answer`.
+pub(super) fn cluster<T>(answer: FakeHandler<'_>, act: impl FnOnce(&Cluster) -> T) -> T {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let client = listener.local_addr().unwrap().port();
     let node = Node { id: 1, host: "127.0.0.1".into(), client, ..Node::default() };
@@ -22,7 +23,7 @@ pub(super) fn cluster<T>(answer: Answer<'_>, act: impl FnOnce(&Cluster) -> T) ->
         scope.spawn(|| {
             for connection in 0.. {
                 let (stream, _) = listener.accept().unwrap();
-                // A connection that was cut is over as any other.
+                // Treat a connection error as a normal close.
                 if serve(stream, connection, answer).unwrap_or(false) {
                     return;
                 }
@@ -35,8 +36,8 @@ pub(super) fn cluster<T>(answer: Answer<'_>, act: impl FnOnce(&Cluster) -> T) ->
     })
 }
 
-/// Serves a connection to its end: whether the node is to stop.
-fn serve(stream: TcpStream, connection: usize, answer: Answer<'_>) -> io::Result<bool> {
+/// Serves a connection until it closes. Returns whether the node should stop.
+fn serve(stream: TcpStream, connection: usize, answer: FakeHandler<'_>) -> io::Result<bool> {
     let mut output = stream.try_clone()?;
     let mut input = BufReader::new(stream);
     loop {

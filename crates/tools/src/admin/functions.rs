@@ -1,34 +1,36 @@
-//! The libraries of functions in a backup. They stand in its manifest, under the checksum of that.
+//! Backup and restore of function libraries. They are stored in the manifest and covered by its
+//! checksum.
 
-use super::asker::Asker;
-use super::said;
+use super::retry::RetryingClient;
+use super::unexpected_reply;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use quorate_commands::dump::{read_libraries, write_libraries};
 use quorate_resp::Value;
 
-/// The cluster's libraries as a manifest has them; none if there are none.
-pub(super) fn dump(asker: &mut Asker<'_>) -> Result<Option<String>, String> {
-    match asker.ask(&["FUNCTION", "DUMP"])? {
+/// Returns the cluster's libraries as a Base64-encoded `FUNCTION DUMP` payload, or `None` if there
+/// are none.
+pub(super) fn dump(client: &mut RetryingClient<'_>) -> Result<Option<String>, String> {
+    match client.call(&["FUNCTION", "DUMP"])? {
         Value::Bulk(payload) if payload == write_libraries(std::iter::empty()) => Ok(None),
         Value::Bulk(payload) => Ok(Some(BASE64_STANDARD.encode(payload))),
-        other => Err(said(&other)),
+        other => Err(unexpected_reply(&other)),
     }
 }
 
-/// Gives the cluster a manifest's libraries, in the place of those with the same names.
+/// Loads a manifest's libraries into the cluster, replacing libraries with the same names.
 ///
-/// If their payload is longer than `argument_bytes`, the libraries are loaded one by one.
+/// If the payload is longer than `argument_bytes`, the libraries are loaded one by one.
 pub(super) fn restore(
-    asker: &mut Asker<'_>,
+    client: &mut RetryingClient<'_>,
     functions: &str,
     argument_bytes: usize,
 ) -> Result<(), String> {
     let payload =
         BASE64_STANDARD.decode(functions).map_err(|error| format!("functions: {error}"))?;
-    let mut send = |words: [&[u8]; 4]| match asker.ask(&words)? {
+    let mut send = |words: [&[u8]; 4]| match client.call(&words)? {
         Value::Simple(_) | Value::Bulk(_) => Ok(()),
-        other => Err(format!("functions: {}", said(&other))),
+        other => Err(format!("functions: {}", unexpected_reply(&other))),
     };
     if payload.len() <= argument_bytes {
         return send([b"FUNCTION", b"RESTORE", &payload, b"REPLACE"]);

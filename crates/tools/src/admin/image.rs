@@ -1,4 +1,4 @@
-//! Reading an image, a block at a time: what is in memory is one block.
+//! Reads a partition's backup file, keeping only one block in memory at a time.
 
 use quorate_store::eventual::progress::ImageWatermark;
 use quorate_store::image::{IMAGE_BLOCK_BYTES, IMAGE_PREFIX_BYTES, ImageReader};
@@ -7,23 +7,23 @@ use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 
-/// Bytes that are read from the disk at a time.
+/// The size of the read buffer, in bytes.
 const READ_BYTES: usize = 256 << 10;
 
-/// What an image was found to hold.
+/// The size, key count and checksum of a backup file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct BackupFileSummary {
     pub(super) bytes: u64,
     pub(super) keys: u64,
     pub(super) crc32: u32,
 }
 
-/// An image that is read.
+/// A streaming reader for a backup file.
 pub(super) struct ImageFile {
     path: PathBuf,
     file: BufReader<File>,
     image: ImageReader,
-    /// Bytes that are not read yet.
+    /// The number of unread bytes.
     left: u64,
     bytes: u64,
     checksum: crc32fast::Hasher,
@@ -31,7 +31,7 @@ pub(super) struct ImageFile {
 }
 
 impl ImageFile {
-    /// Opens an image.
+    /// Opens a backup file and validates its header.
     pub(super) fn open(path: &Path) -> Result<ImageFile, String> {
         let problem = |error: std::io::Error| format!("{}: {error}", path.display());
         let file = File::open(path).map_err(problem)?;
@@ -39,7 +39,7 @@ impl ImageFile {
         let mut reader = ImageFile {
             path: path.to_owned(),
             file: BufReader::with_capacity(READ_BYTES, file),
-            image: ImageReader::behind_prefix(),
+            image: ImageReader::after_prefix(),
             left: bytes,
             bytes,
             checksum: crc32fast::Hasher::new(),
@@ -50,7 +50,8 @@ impl ImageFile {
         Ok(reader)
     }
 
-    /// Returns the watermark of an image of eventual tables, which is its first block.
+    /// Returns the watermark in the first block of a backup file. Only files of eventual tables
+    /// have one.
     pub(super) fn watermark(path: &Path) -> Result<Option<ImageWatermark>, String> {
         let mut reader = ImageFile::open(path)?;
         reader.next(&mut |_| {})?;
@@ -61,7 +62,7 @@ impl ImageFile {
         format!("{} is damaged: {why}", self.path.display())
     }
 
-    /// Fills `bytes` with what comes next.
+    /// Reads exactly `bytes.len()` bytes and adds them to the checksum.
     fn fill(&mut self, bytes: &mut [u8]) -> Result<(), String> {
         let Some(left) = self.left.checked_sub(bytes.len() as u64) else {
             return Err(self.damaged("it breaks off"));
@@ -79,14 +80,15 @@ impl ImageFile {
         Ok(bytes)
     }
 
-    /// Reads the next block and passes its items on; false at the end of the file.
+    /// Reads the next block and calls `put` for each of its items. Returns false at the end of the
+    /// file.
     pub(super) fn next(&mut self, put: &mut dyn FnMut(PagedItem<'_>)) -> Result<bool, String> {
         if self.left == 0 {
             return Ok(false);
         }
         let head = self.read::<IMAGE_BLOCK_BYTES>()?;
         let length = ImageReader::content_bytes(head).map_err(|why| self.damaged(&why))?;
-        // A length that is damaged takes no memory.
+        // Check before allocating, so that a corrupt length cannot exhaust memory.
         if length as u64 > self.left {
             return Err(self.damaged("it breaks off"));
         }
@@ -99,17 +101,20 @@ impl ImageFile {
         Ok(true)
     }
 
-    /// What the image holds, once all of it was read.
-    pub(super) fn finish(self) -> Result<Found, String> {
+    /// Returns the file's summary. Call this after the last block has been read.
+    pub(super) fn finish(self) -> Result<BackupFileSummary, String> {
         let ImageFile { path, image, bytes, checksum, .. } = self;
         let keys = image.finish().map_err(|why| format!("{} is damaged: {why}", path.display()))?;
-        Ok(Found { bytes, keys, crc32: checksum.finalize() })
+        Ok(BackupFileSummary { bytes, keys, crc32: checksum.finalize() })
     }
 }
 
-/// Reads a whole image, for what it holds, and shows its items on the way.
-pub(super) fn inspect(path: &Path, look: &mut dyn FnMut(PagedItem<'_>)) -> Result<Found, String> {
+/// Reads a whole backup file, calls `visit` for each item, and returns the file's summary.
+pub(super) fn inspect(
+    path: &Path,
+    visit: &mut dyn FnMut(PagedItem<'_>),
+) -> Result<BackupFileSummary, String> {
     let mut reader = ImageFile::open(path)?;
-    while reader.next(look)? {}
+    while reader.next(visit)? {}
     reader.finish()
 }

@@ -1,44 +1,44 @@
-//! The manifest: what makes a directory of images a backup.
+//! The backup manifest. A directory is a complete backup only if it has one.
 //!
-//! It names every image, with its length, its keys and its checksum, and has a checksum of its own:
-//! an entry that is lost or changed is noticed like a byte of an image.
+//! The manifest lists every backup file with its size, key count and checksum. It also has a
+//! checksum of its own, so that a missing or altered entry is detected.
 
-use quorate_commands::facts::runs;
+use quorate_commands::stats::runs;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
 
-/// The layout of the files.
+/// The version of the backup format.
 const VERSION: u32 = 2;
 
-/// Its file.
+/// The manifest's file name.
 pub(super) const MANIFEST: &str = "manifest.json";
 
-/// Its file while it is written.
+/// The temporary name of the manifest while it is being written.
 const UNFINISHED: &str = "manifest.json.new";
 
-/// A longer one is not read: an image takes about a hundred bytes of it.
+/// The maximum size of a manifest, in bytes. Each entry takes about 100 bytes.
 const BYTES_MAX: u64 = 64 << 20;
 
-/// How the name of an image ends.
+/// The extension of backup files.
 const IMAGE: &str = ".image";
 
-/// What a backup holds.
+/// The description of a backup's contents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Manifest {
     /// The cluster's name.
     pub cluster: String,
-    /// When it was made, as Unix time in ms.
+    /// The time of the backup, in milliseconds since the Unix epoch.
     pub taken_at_ms: u64,
-    /// The keys of all images.
+    /// The total number of keys in the backup files.
     pub keys: u64,
-    /// The bytes of all images.
+    /// The total size of the backup files, in bytes.
     pub bytes: u64,
-    /// The images, by number.
+    /// The backup files, ordered by number.
     pub images: Vec<Image>,
-    /// The libraries of functions, as `FUNCTION DUMP` has them, in Base64.
+    /// The function libraries, as a Base64-encoded `FUNCTION DUMP` payload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub functions: Option<String>,
     /// The tables that `--skip-tables` left out.
@@ -46,37 +46,37 @@ pub(super) struct Manifest {
     pub skipped_tables: Vec<u8>,
 }
 
-/// What an image holds.
+/// The manifest entry for one backup file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Image {
-    /// Its file, beside the manifest.
+    /// The file name, relative to the manifest's directory.
     pub file: String,
-    /// Its length.
+    /// The file size, in bytes.
     pub bytes: u64,
-    /// Its keys.
+    /// The number of keys.
     pub keys: u64,
-    /// Its checksum.
+    /// The checksum of the whole file.
     pub crc32: u32,
 }
 
-/// The manifest as its file has it.
+/// The on-disk form of a manifest, with a version and a checksum.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Sealed {
+struct ManifestFile {
     version: u32,
-    /// Of the manifest as JSON without spaces.
+    /// The checksum of `backup`, serialised as compact JSON.
     crc32: u32,
     backup: Manifest,
 }
 
-/// The name of an image's file.
+/// Returns the name of the backup file with this number.
 pub(super) fn image_name(number: usize) -> String {
     format!("partition-{number:04}{IMAGE}")
 }
 
 impl Manifest {
-    /// The manifest of these images.
+    /// Creates a manifest that lists `images`.
     pub(super) fn new(cluster: &str, taken_at_ms: u64, images: Vec<Image>) -> Manifest {
         let keys = images.iter().map(|image| image.keys).sum();
         let bytes = images.iter().map(|image| image.bytes).sum();
@@ -99,17 +99,18 @@ impl Manifest {
         format!(" without tables {}", runs(self.skipped_tables.iter().copied().map(u16::from)))
     }
 
-    /// Writes it, so that it is there as a whole or not at all, whatever happens.
+    /// Writes the manifest to `dir` atomically and durably.
     pub(super) fn write(&self, dir: &Path) -> Result<(), String> {
         let crc32 = self.checksum()?;
-        let sealed = Sealed { version: VERSION, crc32, backup: self.clone() };
+        let sealed = ManifestFile { version: VERSION, crc32, backup: self.clone() };
         let text = serde_json::to_vec_pretty(&sealed).map_err(|error| error.to_string())?;
         let (unfinished, path) = (dir.join(UNFINISHED), dir.join(MANIFEST));
         let write = || {
             let mut file = File::create(&unfinished)?;
             file.write_all(&text)?;
             file.sync_all()?;
-            // The names of the images are there before the name that makes them a backup.
+            // The directory entries of the backup files must be durable before the manifest
+            // appears.
             File::open(dir)?.sync_all()?;
             fs::rename(&unfinished, &path)?;
             File::open(dir)?.sync_all()
@@ -117,7 +118,8 @@ impl Manifest {
         write().map_err(|error: std::io::Error| format!("{}: {error}", path.display()))
     }
 
-    /// Reads and checks it. Its images are looked at by name only.
+    /// Reads and validates the manifest in `dir`. Checks the names and sizes of the backup files,
+    /// but not their contents.
     pub(super) fn read(dir: &Path) -> Result<Manifest, String> {
         let path = dir.join(MANIFEST);
         let damaged = |why: &str| format!("{} is damaged: {why}", path.display());
@@ -138,7 +140,7 @@ impl Manifest {
             }
             None => return Err(damaged("it has no version")),
         }
-        let sealed: Sealed =
+        let sealed: ManifestFile =
             serde_json::from_value(json).map_err(|error| damaged(&error.to_string()))?;
         let manifest = sealed.backup;
         if manifest.checksum()? != sealed.crc32 {
@@ -154,14 +156,14 @@ impl Manifest {
         Ok(crc32fast::hash(&text))
     }
 
-    /// Whether it agrees with itself.
+    /// Checks that the manifest is internally consistent.
     fn check(&self) -> Result<(), String> {
         if self.images.is_empty() {
             return Err("it has no images".into());
         }
         for (number, image) in self.images.iter().enumerate() {
             let name = image_name(number);
-            // No other name is ever written, so no path leads out of the directory.
+            // Accepting only generated names prevents path traversal.
             if image.file != name {
                 return Err(format!("it has '{}' in the place of {name}", image.file));
             }
@@ -173,7 +175,7 @@ impl Manifest {
         }
     }
 
-    /// Whether its images, and no others, are there.
+    /// Checks that `dir` contains exactly the listed backup files, with the listed sizes.
     fn check_directory(&self, dir: &Path) -> Result<(), String> {
         for image in &self.images {
             let path = dir.join(&image.file);
@@ -202,7 +204,7 @@ mod tests {
     use super::*;
     use tempfile::TempDir;
 
-    /// A backup whose images are of two bytes each.
+    /// Writes a backup of three two-byte files.
     fn written() -> (TempDir, Manifest) {
         let folder = TempDir::new().unwrap();
         let image = |number: usize| {
@@ -221,7 +223,7 @@ mod tests {
         assert!(error.contains(word), "{word} in {error}");
     }
 
-    /// Changes the manifest's text; with its checksum made right again, if `sealed`.
+    /// Edits the manifest's JSON. If `sealed` is set, also updates the checksum to match.
     fn change(folder: &TempDir, sealed: bool, change: impl FnOnce(&mut serde_json::Value)) {
         let path = folder.path().join(MANIFEST);
         let mut json: serde_json::Value =
@@ -240,7 +242,7 @@ mod tests {
         assert_eq!((manifest.keys, manifest.bytes), (21, 6));
         assert_eq!(Manifest::read(folder.path()), Ok(manifest));
         assert!(!folder.path().join(UNFINISHED).exists());
-        // Spaces are no damage.
+        // Whitespace does not affect the checksum.
         change(&folder, false, |_| ());
         assert!(Manifest::read(folder.path()).is_ok());
     }
@@ -285,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn images_are_all_there_and_no_others() {
+    fn missing_and_extra_files_are_rejected() {
         let (folder, _) = written();
         let path = |number| folder.path().join(image_name(number));
         fs::write(path(3), b"ab").unwrap();
@@ -300,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_version_is_told_by_its_number() {
+    fn older_version_is_reported_by_number() {
         let folder = TempDir::new().unwrap();
         let text = r#"{"version": 1, "cluster": "c", "taken_at_ms": 1, "keys": 0, "images": []}"#;
         fs::write(folder.path().join(MANIFEST), text).unwrap();

@@ -1,16 +1,16 @@
-//! Putting a backup's keys into a cluster, of whatever size.
+//! Restores a backup into a cluster of any size.
 //!
-//! The whole backup is read and verified before anything in the cluster is changed. Then its keys
-//! are put by ordinary writes, many at a time. Each may be put twice, so what was refused, or whose
-//! answer was lost, is put again, at another node if need be. A restore that ends early says how
-//! far it got, and goes on from there when it is told to.
+//! The whole backup is verified before the cluster is modified. The keys are then written with
+//! ordinary pipelined commands. These are idempotent, so a write that was rejected or whose reply
+//! was lost is retried, on another node if necessary. A failed restore reports its position, and
+//! `--from` resumes it there.
 
-use super::asker::{Asker, Request, passes};
-use super::copies::MergedCopies;
-use super::image::{Found, ImageFile, inspect};
+use super::image::{BackupFileSummary, ImageFile, inspect};
 use super::manifest::{Image, Manifest};
+use super::replicas::MergedReplicas;
+use super::retry::{Request, RetryingClient, is_transient};
 use super::tables::{ClusterTables, TablesNeeded};
-use super::{Cluster, functions, said, show, show_key};
+use super::{Cluster, functions, show, show_key, unexpected_reply};
 use crate::output;
 use quorate_base::ids::{TABLES, TableIndex};
 use quorate_commands::dump::backup::{Commands, commands};
@@ -23,31 +23,32 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Writes under way together.
-const WRITES_TOGETHER: usize = 512;
+/// The maximum number of writes in one pipeline.
+const PIPELINE_WRITES_MAX: usize = 512;
 
-/// Bytes of them; one write may be longer by itself.
-const BYTES_TOGETHER: usize = 1 << 20;
+/// The size in bytes at which a pipeline is sent. A single write may be larger.
+const PIPELINE_BYTES_MAX: usize = 1 << 20;
 
-/// A value that is longer is put in pieces of about so many bytes, or of as many as the cluster takes for one
-/// argument (`limits.value`): it may have been appended to until it was longer than that.
+/// The approximate chunk size for large values, in bytes. A lower `limits.value` in the cluster
+/// takes precedence. Chunking is needed because appends can grow a value beyond the limit for one
+/// argument.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// How often progress is told.
-const PROGRESS: Duration = Duration::from_secs(1);
+/// The interval between progress messages.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What becomes of the keys that a cluster holds.
+/// The policy for keys that already exist in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Held {
-    /// There may be none.
-    Refused,
-    /// They are deleted.
-    Deleted,
-    /// So many keys of the backup were put by an earlier restore.
-    Restored(u64),
+pub(super) enum ExistingKeys {
+    /// The restore fails unless the cluster is empty.
+    Reject,
+    /// The existing keys are deleted first.
+    Delete,
+    /// An earlier restore wrote this many keys of the backup, and this restore resumes after them.
+    Resume(u64),
 }
 
-/// A backup that was found whole. Its files are read again for the restore itself.
+/// A backup that has passed verification. The restore reads its files a second time.
 pub(super) struct Verified<'a> {
     dir: &'a Path,
     manifest: Manifest,
@@ -60,12 +61,12 @@ pub(super) struct Verified<'a> {
 pub(super) fn verify(dir: &Path) -> Result<Verified<'_>, String> {
     let manifest = Manifest::read(dir)?;
     let (keys, files) = (manifest.keys, manifest.images.len());
-    output::tell(&format!("verifying {keys} keys in {files} files"));
+    output::eprint_line(&format!("verifying {keys} keys in {files} files"));
     let (mut needed, mut eventual) = (TablesNeeded::default(), BTreeSet::new());
     for image in &manifest.images {
         let path = dir.join(&image.file);
         let mut has_records = false;
-        let Found { bytes, keys, crc32 } = inspect(&path, &mut |item| {
+        let BackupFileSummary { bytes, keys, crc32 } = inspect(&path, &mut |item| {
             needed.note(&item);
             has_records |= matches!(item.value.encoding(), Encoding::Siblings | Encoding::Pieces);
         })?;
@@ -79,20 +80,20 @@ pub(super) fn verify(dir: &Path) -> Result<Verified<'_>, String> {
 }
 
 impl Verified<'_> {
-    /// Puts the backup's keys into the cluster.
-    pub(super) fn put_back(
+    /// Writes the backup's keys and functions to the cluster.
+    pub(super) fn restore(
         &self,
         cluster: &Cluster,
-        held: Held,
-        patience: Duration,
+        held: ExistingKeys,
+        timeout: Duration,
     ) -> Result<(), String> {
         let Manifest { keys, cluster: name, images, .. } = &self.manifest;
         let done = match held {
-            Held::Restored(done) if done > *keys => {
+            ExistingKeys::Resume(done) if done > *keys => {
                 return Err(format!("--from {done}: the backup has {keys} keys"));
             }
-            Held::Restored(done) => done,
-            Held::Refused | Held::Deleted => 0,
+            ExistingKeys::Resume(done) => done,
+            ExistingKeys::Reject | ExistingKeys::Delete => 0,
         };
         let tables = ClusterTables::of(cluster);
         self.needed.check(&tables)?;
@@ -102,20 +103,21 @@ impl Verified<'_> {
                 Some(mark) => {
                     copies.entry(Some(mark.group)).or_default().push((path, mark.watermark))
                 }
-                // Older backups do not name an image's partition, so all their images form one group.
+                // Older backups do not record a file's partition, so all such files are merged as
+                // one group.
                 None if self.eventual.contains(&path) => {
                     copies.entry(None).or_default().push((path, Context::default()));
                 }
                 None => plain.push(path),
             }
         }
-        let mut asker = Asker::new(cluster, patience);
-        let piece_bytes = piece_bytes(&mut asker)?;
-        make_room(&mut asker, held, &self.manifest.skipped_tables)?;
+        let mut client = RetryingClient::new(cluster, timeout);
+        let piece_bytes = piece_bytes(&mut client)?;
+        handle_existing_keys(&mut client, held, &self.manifest.skipped_tables)?;
         if let Some(functions) = &self.manifest.functions {
-            functions::restore(&mut asker, functions, piece_bytes)?;
+            functions::restore(&mut client, functions, piece_bytes)?;
         }
-        let mut writer = Writer::new(asker, tables, (done, *keys), piece_bytes);
+        let mut writer = Writer::new(client, tables, (done, *keys), piece_bytes);
         let put = plain.iter().try_for_each(|path| {
             let mut reader = ImageFile::open(path)?;
             while reader.next(&mut |item| writer.put(&item))? {
@@ -125,12 +127,12 @@ impl Verified<'_> {
         });
         let put = put.and_then(|()| {
             for group in copies.values() {
-                let merged = MergedCopies::read(group)?;
+                let merged = MergedReplicas::read(group)?;
                 merged.for_each(|item| writer.put(&item));
                 writer.pass(merged.redundant());
                 writer.check()?;
             }
-            writer.settle();
+            writer.flush();
             writer.check()
         });
         let done = writer.done;
@@ -148,10 +150,11 @@ impl Verified<'_> {
     }
 }
 
-/// How long the pieces of long values are.
-fn piece_bytes(asker: &mut Asker<'_>) -> Result<usize, String> {
-    let told = asker.ask(&["CONFIG", "GET", "proto-max-bulk-len"])?;
-    let Value::Array(told) = told else { return Err(said(&told)) };
+/// Returns the chunk size for large values, in bytes, taking the cluster's argument limit into
+/// account.
+fn piece_bytes(client: &mut RetryingClient<'_>) -> Result<usize, String> {
+    let told = client.call(&["CONFIG", "GET", "proto-max-bulk-len"])?;
+    let Value::Array(told) = told else { return Err(unexpected_reply(&told)) };
     let taken = told.get(1).and_then(|value| match value {
         Value::Bulk(bytes) => std::str::from_utf8(bytes).ok()?.parse::<usize>().ok(),
         _ => None,
@@ -159,11 +162,16 @@ fn piece_bytes(asker: &mut Asker<'_>) -> Result<usize, String> {
     Ok(taken.map_or(PIECE_BYTES, |taken| taken.clamp(1, PIECE_BYTES)))
 }
 
-/// Sees to it that the cluster holds what it may hold.
-fn make_room(asker: &mut Asker<'_>, held: Held, skipped: &[u8]) -> Result<(), String> {
-    if held == Held::Deleted {
+/// Applies the policy for existing keys: checks the cluster's key count, and flushes the cluster if
+/// requested.
+fn handle_existing_keys(
+    client: &mut RetryingClient<'_>,
+    held: ExistingKeys,
+    skipped: &[u8],
+) -> Result<(), String> {
+    if held == ExistingKeys::Delete {
         for table in skipped {
-            let keys = keys_held(asker, [usize::from(*table)])?;
+            let keys = count_keys(client, [usize::from(*table)])?;
             if keys > 0 {
                 return Err(format!(
                     "--force would delete the {keys} keys of table {table}, which the backup omits: \
@@ -172,92 +180,92 @@ fn make_room(asker: &mut Asker<'_>, held: Held, skipped: &[u8]) -> Result<(), St
             }
         }
     }
-    let keys = keys_held(asker, 0..TABLES)?;
+    let keys = count_keys(client, 0..TABLES)?;
     match held {
-        Held::Restored(1..) if keys == 0 => {
+        ExistingKeys::Resume(1..) if keys == 0 => {
             Err("the cluster holds no keys: there is no restore to go on with".into())
         }
-        Held::Refused if keys > 0 => {
+        ExistingKeys::Reject if keys > 0 => {
             Err(format!("the cluster holds {keys} keys: --force deletes them before it restores"))
         }
-        Held::Deleted if keys > 0 => match asker.ask(&["FLUSHALL"])? {
+        ExistingKeys::Delete if keys > 0 => match client.call(&["FLUSHALL"])? {
             Value::Simple(_) => Ok(()),
-            other => Err(said(&other)),
+            other => Err(unexpected_reply(&other)),
         },
         _ => Ok(()),
     }
 }
 
-fn keys_held(
-    asker: &mut Asker<'_>,
+fn count_keys(
+    client: &mut RetryingClient<'_>,
     tables: impl IntoIterator<Item = usize>,
 ) -> Result<u64, String> {
     let mut held = 0;
     for table in tables {
-        // Together, for each connection begins at table 0.
+        // Send `SELECT` and `DBSIZE` together, because a new connection starts in table 0.
         loop {
             let select = [b"SELECT".to_vec(), table.to_string().into_bytes()].to_vec();
-            let why = match asker.ask_once(&[select, vec![b"DBSIZE".to_vec()]]) {
+            let why = match client.call_once(&[select, vec![b"DBSIZE".to_vec()]]) {
                 Err(why) => why,
                 Ok(answers) => match answers.as_slice() {
                     [Value::Simple(_), Value::Int(keys)] => {
                         held += keys.unsigned_abs();
-                        asker.advanced();
+                        client.record_progress();
                         break;
                     }
-                    answers => passing(answers.iter())?,
+                    answers => transient_error(answers.iter())?,
                 },
             };
-            asker.wait(&why)?;
+            client.back_off(&why)?;
         }
     }
     Ok(held)
 }
 
-/// The error among answers that is worth another try.
+/// Returns the last transient error among `answers`, or an empty string if there is none.
 ///
 /// # Errors
-/// When there is one that is not.
-fn passing<'a>(answers: impl Iterator<Item = &'a Value>) -> Result<String, String> {
+/// Fails on a permanent error or an unexpected reply.
+fn transient_error<'a>(answers: impl Iterator<Item = &'a Value>) -> Result<String, String> {
     let mut why = String::new();
     for answer in answers {
         match answer {
-            Value::Error(error) if passes(error) => why.clone_from(error),
+            Value::Error(error) if is_transient(error) => why.clone_from(error),
             Value::Simple(_) | Value::Int(_) => {}
-            other => return Err(said(other)),
+            other => return Err(unexpected_reply(other)),
         }
     }
     Ok(why)
 }
 
-/// Writes keys, many at a time, all of one table.
+/// A writer that pipelines keys to the cluster. All writes in a pipeline go to the same table.
 struct Writer<'a> {
-    asker: Asker<'a>,
+    client: RetryingClient<'a>,
     tables: ClusterTables,
     table: TableIndex,
-    /// Writes that are not known to have been carried out.
+    /// The writes that have not been acknowledged.
     pending: Vec<Request>,
     bytes: usize,
     piece_bytes: usize,
-    /// Items that are passed over: they are there already.
+    /// The number of items still to skip because an earlier restore wrote them.
     skipped: u64,
-    /// Items that are known to be there: all before this one.
+    /// The number of items, from the start of the backup, that are known to be restored.
     done: u64,
     keys: u64,
-    told: Instant,
-    /// Why nothing more is written.
+    last_report: Instant,
+    /// The error that stopped the writer, if any.
     stopped: Option<String>,
 }
 
 impl Writer<'_> {
     fn new(
-        asker: Asker<'_>,
+        client: RetryingClient<'_>,
         tables: ClusterTables,
         (done, keys): (u64, u64),
         piece_bytes: usize,
     ) -> Writer<'_> {
         Writer {
-            asker,
+            client,
             tables,
             table: TableIndex::default(),
             pending: Vec::new(),
@@ -266,7 +274,7 @@ impl Writer<'_> {
             skipped: done,
             done,
             keys,
-            told: Instant::now(),
+            last_report: Instant::now(),
             stopped: None,
         }
     }
@@ -281,18 +289,18 @@ impl Writer<'_> {
             return;
         }
         if self.table != item.table {
-            self.settle();
+            self.flush();
             self.table = item.table;
         }
         let is_eventual = self.tables.is_eventual(item.table);
-        let words = match commands(*item, self.piece_bytes, is_eventual) {
-            Commands::One(words) => words,
+        let args = match commands(*item, self.piece_bytes, is_eventual) {
+            Commands::One(args) => args,
             Commands::Sequence(writes) => return self.put_in_pieces(writes),
         };
-        self.bytes += words.iter().map(Vec::len).sum::<usize>();
-        self.pending.push(words);
-        if self.pending.len() >= WRITES_TOGETHER || self.bytes >= BYTES_TOGETHER {
-            self.settle();
+        self.bytes += args.iter().map(Vec::len).sum::<usize>();
+        self.pending.push(args);
+        if self.pending.len() >= PIPELINE_WRITES_MAX || self.bytes >= PIPELINE_BYTES_MAX {
+            self.flush();
         }
     }
 
@@ -300,27 +308,27 @@ impl Writer<'_> {
     fn pass(&mut self, items: u64) {
         let skipped = items.min(self.skipped);
         self.skipped -= skipped;
-        self.settle();
+        self.flush();
         self.count(items - skipped);
     }
 
     fn put_in_pieces(&mut self, writes: impl Iterator<Item = Request>) {
-        self.settle();
+        self.flush();
         for write in writes {
             self.pending.push(write);
-            self.carry_out();
+            self.execute_pending();
         }
         self.count(1);
     }
 
-    /// Has everything carried out that was put.
-    fn settle(&mut self) {
+    /// Executes the pending writes and counts them as restored.
+    fn flush(&mut self) {
         let put = self.pending.len() as u64;
-        self.carry_out();
+        self.execute_pending();
         self.count(put);
     }
 
-    fn carry_out(&mut self) {
+    fn execute_pending(&mut self) {
         while !self.pending.is_empty() && self.stopped.is_none() {
             self.stopped = self.write().err();
         }
@@ -328,41 +336,42 @@ impl Writer<'_> {
         self.bytes = 0;
     }
 
-    /// So many more items are there.
+    /// Counts `put` more items as restored unless the writer has failed, and prints progress.
     fn count(&mut self, put: u64) {
         if self.stopped.is_none() {
             self.done += put;
         }
-        if self.told.elapsed() >= PROGRESS {
-            self.told = Instant::now();
-            output::tell(&format!("{} of {} keys restored", self.done, self.keys));
+        if self.last_report.elapsed() >= PROGRESS_INTERVAL {
+            self.last_report = Instant::now();
+            output::eprint_line(&format!("{} of {} keys restored", self.done, self.keys));
         }
     }
 
-    /// Asks once for all that is pending, and keeps what was not carried out.
+    /// Sends the pending writes once. Writes that were not acknowledged stay pending.
     fn write(&mut self) -> Result<(), String> {
         let mut requests = Vec::with_capacity(1 + self.pending.len());
-        // Every time: the connection may be new.
+        // Select the table every time, because the connection may be new.
         requests.push(vec![b"SELECT".to_vec(), self.table.index().to_string().into_bytes()]);
         requests.append(&mut self.pending);
-        let answered = self.asker.ask_once(&requests);
+        let answered = self.client.call_once(&requests);
         let mut writes = requests.drain(1..);
         let answers = match answered {
             Ok(answers) => answers,
             Err(lost) => {
                 self.pending = writes.collect();
-                return self.asker.wait(&lost);
+                return self.client.back_off(&lost);
             }
         };
         let mut answers = answers.iter();
         let selected = answers.next();
-        // The first that is refused for good ends the restore: its key is told.
+        // The first permanent error ends the restore. Include its key in the message.
         let of_key = |why: String| {
-            let refused = answers.clone().position(|answer| passing([answer].into_iter()).is_err());
+            let refused =
+                answers.clone().position(|answer| transient_error([answer].into_iter()).is_err());
             let key = refused.and_then(|at| writes.as_slice().get(at)?.get(1));
             key.map_or(why.clone(), |key| format!("key {:?}: {why}", show_key(key)))
         };
-        let why = passing(selected.into_iter().chain(answers.clone())).map_err(of_key)?;
+        let why = transient_error(selected.into_iter().chain(answers.clone())).map_err(of_key)?;
         let is_selected = matches!(selected, Some(Value::Simple(_)));
         for answer in answers {
             let write = writes.next();
@@ -373,10 +382,10 @@ impl Writer<'_> {
         drop(writes);
         match self.pending.is_empty() {
             true => {
-                self.asker.advanced();
+                self.client.record_progress();
                 Ok(())
             }
-            false => self.asker.wait(&why),
+            false => self.client.back_off(&why),
         }
     }
 }
@@ -394,15 +403,15 @@ mod tests {
     use std::fs;
     use tempfile::TempDir;
 
-    /// What the cluster takes for one argument: some values are longer.
-    const TAKEN_BYTES: usize = 896;
+    /// The fake cluster's argument size limit, in bytes. Some test values exceed it.
+    const ARGUMENT_BYTES_MAX: usize = 896;
 
     type Keys = BTreeMap<(u8, Vec<u8>), (Vec<u8>, Option<u64>)>;
 
     const KEYS: usize = 3_000;
 
-    /// Longer than any machine is slow.
-    const PATIENCE: Duration = Duration::from_secs(60);
+    /// A timeout long enough for the slowest test machine.
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn write_image(dir: &Path, number: usize, mut tables: Tables) -> Image {
         let token = tables.begin_backup(1).unwrap().token;
@@ -412,11 +421,12 @@ mod tests {
         }
         let file = image_name(number);
         fs::write(dir.join(&file), bytes).unwrap();
-        let Found { bytes, keys, crc32 } = inspect(&dir.join(&file), &mut |_| ()).unwrap();
+        let BackupFileSummary { bytes, keys, crc32 } =
+            inspect(&dir.join(&file), &mut |_| ()).unwrap();
         Image { file, bytes, keys, crc32 }
     }
 
-    /// A backup of three images, and what is in it.
+    /// Creates a backup of three files, and returns its directory and contents.
     fn backup() -> (TempDir, Keys) {
         let folder = TempDir::new().unwrap();
         let mut keys = Keys::new();
@@ -438,25 +448,27 @@ mod tests {
         (folder, keys)
     }
 
-    /// What becomes of a write at a node: whether it is carried out, and its reply. No reply: the
-    /// connection ends. It is told the number of the connection, and of the write on it.
-    type Mood = fn(usize, usize) -> (bool, Option<&'static str>);
+    /// The fake node's behaviour for a write, given the connection number and the write's index on
+    /// that connection. Returns whether the write is applied, and the reply, or `None` to close the
+    /// connection.
+    type WriteBehaviour = fn(usize, usize) -> (bool, Option<&'static str>);
 
-    /// Restores into a cluster of this mood, which holds these keys and ends with those.
+    /// Restores into a fake cluster that stores its data in `keys` and handles writes according to
+    /// `behaviour`.
     fn restore_within(
-        patience: Duration,
+        timeout: Duration,
         dir: &Path,
-        held: Held,
-        mood: Mood,
+        held: ExistingKeys,
+        behaviour: WriteBehaviour,
         keys: &mut Keys,
     ) -> Result<(), String> {
         let (mut table, mut writes, mut latest) = (0, 0, 0);
-        let mut answer = |connection: usize, words: &[Vec<u8>]| {
+        let mut answer = |connection: usize, args: &[Vec<u8>]| {
             if connection != latest {
                 (table, writes, latest) = (0, 0, connection);
             }
-            let text = |at: usize| String::from_utf8_lossy(&words[at]).into_owned();
-            let reply = match words[0].as_slice() {
+            let text = |at: usize| String::from_utf8_lossy(&args[at]).into_owned();
+            let reply = match args[0].as_slice() {
                 b"SELECT" => {
                     table = text(1).parse().unwrap();
                     "+OK".to_owned()
@@ -467,22 +479,25 @@ mod tests {
                     "+OK".to_owned()
                 }
                 b"CONFIG" => {
-                    let taken = TAKEN_BYTES.to_string();
+                    let taken = ARGUMENT_BYTES_MAX.to_string();
                     format!("*2\r\n$18\r\nproto-max-bulk-len\r\n${}\r\n{taken}", taken.len())
                 }
                 write => {
-                    assert!(words.iter().all(|word| word.len() <= TAKEN_BYTES), "it is too long");
-                    let (is_done, reply) = mood(connection, writes);
+                    assert!(
+                        args.iter().all(|word| word.len() <= ARGUMENT_BYTES_MAX),
+                        "it is too long"
+                    );
+                    let (is_done, reply) = behaviour(connection, writes);
                     writes += 1;
-                    let key = (table, words[1].clone());
+                    let key = (table, args[1].clone());
                     match write {
                         _ if !is_done => {}
                         b"SET" => {
-                            let expires = (words.len() == 5).then(|| text(4).parse().unwrap());
-                            keys.insert(key, (words[2].clone(), expires));
+                            let expires = (args.len() == 5).then(|| text(4).parse().unwrap());
+                            keys.insert(key, (args[2].clone(), expires));
                         }
                         b"SETRANGE" => {
-                            let (at, piece) = (text(2).parse().unwrap(), &words[3]);
+                            let (at, piece) = (text(2).parse().unwrap(), &args[3]);
                             let (value, _) = keys.entry(key).or_default();
                             value.resize(value.len().max(at + piece.len()), 0);
                             value[at..at + piece.len()].copy_from_slice(piece);
@@ -499,12 +514,17 @@ mod tests {
             Some((reply + "\r\n").into_bytes())
         };
         fake::cluster(&mut answer, |cluster| {
-            verify(dir).and_then(|backup| backup.put_back(cluster, held, patience))
+            verify(dir).and_then(|backup| backup.restore(cluster, held, timeout))
         })
     }
 
-    fn restore(dir: &Path, held: Held, mood: Mood, keys: &mut Keys) -> Result<(), String> {
-        restore_within(PATIENCE, dir, held, mood, keys)
+    fn restore(
+        dir: &Path,
+        held: ExistingKeys,
+        behaviour: WriteBehaviour,
+        keys: &mut Keys,
+    ) -> Result<(), String> {
+        restore_within(TIMEOUT, dir, held, behaviour, keys)
     }
 
     #[test]
@@ -518,33 +538,39 @@ mod tests {
             let content = record.to_bytes();
             let value = quorate_store::value::Value::Encoded(Encoding::Siblings, &content);
             let table = TableIndex::default();
-            assert!(tables.restore(&PagedItem { table, key: b"k", value, expires: None, used: 0 }));
+            assert!(tables.restore(&PagedItem {
+                table,
+                key: b"k",
+                value,
+                expires: None,
+                last_access: 0
+            }));
             write_image(folder.path(), number, tables)
         };
         let images = ["stale", "current"].into_iter().enumerate().map(image).collect();
         Manifest::new("c", 1, images).write(folder.path()).unwrap();
         let mut merged = Vec::new();
-        let mut answer = |_, words: &[Vec<u8>]| {
-            let reply = match words[0].to_ascii_uppercase().as_slice() {
+        let mut answer = |_, args: &[Vec<u8>]| {
+            let reply = match args[0].to_ascii_uppercase().as_slice() {
                 b"DBSIZE" => ":0\r\n",
                 b"CONFIG" => "*0\r\n",
                 name => {
-                    merged.extend((name == b"V.MERGE").then(|| words[2].clone()));
+                    merged.extend((name == b"V.MERGE").then(|| args[2].clone()));
                     "+OK\r\n"
                 }
             };
             Some(reply.into())
         };
         let restored = fake::cluster(&mut answer, |cluster| {
-            verify(folder.path())?.put_back(cluster, Held::Refused, PATIENCE)
+            verify(folder.path())?.restore(cluster, ExistingKeys::Reject, TIMEOUT)
         });
         assert_eq!((restored, merged), (Ok(()), vec![record.to_bytes()]));
     }
 
     #[test]
-    fn a_restore_puts_again_what_was_refused_or_lost() {
+    fn restore_retries_rejected_and_lost_writes() {
         let (folder, expected) = backup();
-        let mood: Mood = |connection, write| match (connection, write) {
+        let behaviour: WriteBehaviour = |connection, write| match (connection, write) {
             (0, _) => (false, Some("-LOADING waiting for nodes 2")),
             (1, 50) => (true, None),
             (2, _) if write % 5 == 0 => (true, Some("-UNKNOWN the leader was lost")),
@@ -554,46 +580,47 @@ mod tests {
             _ => (true, Some("+OK")),
         };
         let mut keys = Keys::new();
-        restore(folder.path(), Held::Refused, mood, &mut keys).unwrap();
+        restore(folder.path(), ExistingKeys::Reject, behaviour, &mut keys).unwrap();
         assert!(keys == expected, "{} keys of {}", keys.len(), expected.len());
     }
 
     #[test]
-    fn a_restore_that_ends_early_says_how_to_go_on() {
+    fn failed_restore_reports_resume_position() {
         let (folder, expected) = backup();
         let mut keys = Keys::new();
-        let full: Mood = |_, write| match write {
+        let full: WriteBehaviour = |_, write| match write {
             0..700 => (true, Some("+OK")),
             _ => (false, Some("-OOM command not allowed")),
         };
-        let why = restore(folder.path(), Held::Refused, full, &mut keys).unwrap_err();
+        let why = restore(folder.path(), ExistingKeys::Reject, full, &mut keys).unwrap_err();
         let (said, from) = why.rsplit_once(" --from ").unwrap();
         let from: u64 = from.parse().unwrap();
         assert!(said.starts_with("key \"key"), "{why}");
         assert!(said.contains(": OOM command not allowed; "), "{why}");
         assert!(said.contains(&format!("{from} of 3000 keys are restored")), "{why}");
         assert!((1..=700).contains(&from), "{why}");
-        let well: Mood = |_, _| (true, Some("+OK"));
-        // Not by oversight into what is there already.
-        let refused = restore(folder.path(), Held::Refused, well, &mut keys).unwrap_err();
+        let well: WriteBehaviour = |_, _| (true, Some("+OK"));
+        // Without `--from` or `--force`, a non-empty cluster is rejected.
+        let refused = restore(folder.path(), ExistingKeys::Reject, well, &mut keys).unwrap_err();
         assert!(refused.contains("--force"), "{refused}");
         let before = keys.len() as u64;
-        restore(folder.path(), Held::Restored(from), well, &mut keys).unwrap();
+        restore(folder.path(), ExistingKeys::Resume(from), well, &mut keys).unwrap();
         assert!(keys == expected && before >= from);
 
-        // Nothing is there of what it is to go on from.
-        let lost = restore(folder.path(), Held::Restored(1), well, &mut Keys::new()).unwrap_err();
+        // Resuming into an empty cluster fails.
+        let lost =
+            restore(folder.path(), ExistingKeys::Resume(1), well, &mut Keys::new()).unwrap_err();
         assert!(lost.contains("no keys"), "{lost}");
-        let far = restore(folder.path(), Held::Restored(3001), well, &mut keys).unwrap_err();
+        let far = restore(folder.path(), ExistingKeys::Resume(3001), well, &mut keys).unwrap_err();
         assert!(far.contains("3000 keys"), "{far}");
     }
 
     #[test]
-    fn a_restore_does_not_try_for_ever() {
+    fn restore_times_out_without_progress() {
         let (folder, _) = backup();
         let mut keys = Keys::new();
-        let never: Mood = |_, _| (false, Some("-CLUSTERDOWN partition 3 has no leader"));
-        let (dir, held) = (folder.path(), Held::Refused);
+        let never: WriteBehaviour = |_, _| (false, Some("-CLUSTERDOWN partition 3 has no leader"));
+        let (dir, held) = (folder.path(), ExistingKeys::Reject);
         let why = restore_within(Duration::ZERO, dir, held, never, &mut keys).unwrap_err();
         assert!(why.starts_with("CLUSTERDOWN partition 3 has no leader (after"), "{why}");
         assert!(why.contains("; 0 of 3000 keys are restored"), "{why}");
@@ -604,19 +631,19 @@ mod tests {
         let (folder, expected) = backup();
         let path = folder.path().join(image_name(1));
         let sound = fs::read(&path).unwrap();
-        let well: Mood = |_, _| (true, Some("+OK"));
+        let well: WriteBehaviour = |_, _| (true, Some("+OK"));
         let mut keys = expected.clone();
         for at in [0, 4, 6, sound.len() / 2, sound.len() - 1] {
             let mut bytes = sound.clone();
             bytes[at] ^= 1;
             fs::write(&path, bytes).unwrap();
-            let why = restore(folder.path(), Held::Deleted, well, &mut keys).unwrap_err();
+            let why = restore(folder.path(), ExistingKeys::Delete, well, &mut keys).unwrap_err();
             assert!(why.contains("partition-0001.image is damaged"), "{at}: {why}");
             assert!(keys == expected, "{at}");
         }
         fs::write(&path, sound).unwrap();
         keys.insert((3, b"other".to_vec()), (Vec::new(), None));
-        restore(folder.path(), Held::Deleted, well, &mut keys).unwrap();
+        restore(folder.path(), ExistingKeys::Delete, well, &mut keys).unwrap();
         assert!(keys == expected);
     }
 }

@@ -1,12 +1,12 @@
-//! The status of a cluster, for people and as JSON.
+//! Prints a cluster's status as a table or as JSON.
 
 use super::{Cluster, Node, show};
-use quorate_commands::facts::runs;
+use quorate_commands::stats::runs;
 use serde_json::{Value as Json, json};
 use std::collections::BTreeMap;
 
-/// Shows how the cluster is. Fails if a node does not answer or a partition has no leader, so that
-/// scripts need not read it.
+/// Prints the cluster's status. Fails if a node does not respond or a partition has no leader, so
+/// that shell scripts can rely on the exit code.
 pub(super) fn status(cluster: &Cluster, as_json: bool) -> Result<(), String> {
     if as_json {
         let nodes: Vec<Json> = cluster
@@ -24,19 +24,19 @@ pub(super) fn status(cluster: &Cluster, as_json: bool) -> Result<(), String> {
         .filter(|node| node.status.is_none())
         .map(|node| node.id.to_string())
         .collect();
-    let orphans: Vec<String> = partitions(cluster)
+    let leaderless: Vec<String> = partitions(cluster)
         .into_iter()
         .filter(|(_, leader)| leader.is_none())
         .map(|(id, _)| id.to_string())
         .collect();
-    match (silent.as_slice(), orphans.as_slice()) {
+    match (silent.as_slice(), leaderless.as_slice()) {
         ([], []) => Ok(()),
         (_, []) => Err(format!("no answer from nodes {}", silent.join(", "))),
-        _ => Err(format!("partitions without a leader: {}", orphans.join(", "))),
+        _ => Err(format!("partitions without a leader: {}", leaderless.join(", "))),
     }
 }
 
-/// Each partition with its leader's report, if one leads.
+/// Returns each partition with its leader's report, or with `None` if it has no leader.
 fn partitions(cluster: &Cluster) -> BTreeMap<u64, Option<&Json>> {
     // A partition whose nodes are all down has no report, but every status names its last leader.
     let statuses = cluster.nodes.iter().filter_map(|node| node.status.as_ref());
@@ -102,11 +102,11 @@ fn table(cluster: &Cluster) -> String {
         let number = |name: &str| leader[name].as_u64().unwrap_or_default();
         let followers: Vec<String> =
             leader["followers"].as_array().into_iter().flatten().map(follower).collect();
-        let wished = leader["preferred"] == leader["leader"];
-        has_displaced |= !wished;
+        let is_preferred = leader["preferred"] == leader["leader"];
+        has_displaced |= !is_preferred;
         text += &format!(
             "{id:<9}  {:<6}  {:<4} {:>11} {:>11} {:>11} {:>10}  {}\n",
-            format!("{}{}", leader["leader"], if wished { "" } else { "*" }),
+            format!("{}{}", leader["leader"], if is_preferred { "" } else { "*" }),
             number("term"),
             number("commit"),
             number("applied"),
@@ -121,7 +121,7 @@ fn table(cluster: &Cluster) -> String {
     text
 }
 
-/// `2`, `3 (12 behind)`, `1 (lost)`.
+/// Formats a follower, for example `2`, `3 (12 behind)` or `1 (lost, 5 behind)`.
 fn follower(one: &Json) -> String {
     let node = &one["node"];
     let lag = one["lag"].as_u64().unwrap_or_default();

@@ -1,7 +1,7 @@
-//! Whether a cluster's tables can take what those of a backup held.
+//! Checks that a cluster's tables are compatible with the contents of a backup.
 //!
-//! Strings go into any table. What an eventual table kept of a key (all its values, or the pieces that merge)
-//! and what only strong tables have go into tables of their kind alone.
+//! Plain strings can be restored into any table. Siblings, CRDT state, and values that only strong
+//! tables support each need a table of the original kind.
 
 use super::Cluster;
 use quorate_base::ids::{TABLES, TableIndex};
@@ -10,18 +10,18 @@ use quorate_store::pages::PagedItem;
 use quorate_store::value::{Encoding, Value};
 use serde_json::Value as Json;
 
-/// Kinds of tables, told apart by what they keep of a key.
+/// The kind of a table, which determines how it stores a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TableKind {
     Strong,
-    /// Several values.
+    /// An eventual table that keeps concurrent values as siblings.
     Eventual,
-    /// Pieces of one value.
+    /// An eventual table that merges concurrent writes as CRDTs.
     Merging,
 }
 
 impl TableKind {
-    /// As `cluster.yaml` has it.
+    /// Returns the kind in the terms of `cluster.yaml`.
     fn name(self) -> &'static str {
         match self {
             TableKind::Strong => "strong",
@@ -30,7 +30,7 @@ impl TableKind {
         }
     }
 
-    /// The only kind that can take this item, if not all can.
+    /// Returns the table kind that `item` requires, or `None` if any kind can store it.
     fn needed_by(item: &PagedItem<'_>) -> Option<TableKind> {
         match item.value {
             Value::Encoded(Encoding::Siblings, _) => Some(TableKind::Eventual),
@@ -45,12 +45,13 @@ impl TableKind {
     }
 }
 
-/// What the tables of a backup have to be, where it matters, with a key of each that says so.
+/// The kind that a backup requires of each table, if any, with an example key for the error
+/// message.
 #[derive(Debug, Default)]
 pub(super) struct TablesNeeded([Option<(TableKind, Vec<u8>)>; TABLES]);
 
 impl TablesNeeded {
-    /// Takes an item of the backup into account.
+    /// Records the table kind that `item` requires.
     pub(super) fn note(&mut self, item: &PagedItem<'_>) {
         let Some(needed) = self.0.get_mut(item.table.index()) else { return };
         if needed.is_none() {
@@ -58,10 +59,10 @@ impl TablesNeeded {
         }
     }
 
-    /// Whether the cluster's tables are so.
+    /// Checks that the cluster's tables have the required kinds.
     ///
     /// # Errors
-    /// When one is not: which, and what to do.
+    /// Names the first incompatible table and the remedy.
     pub(super) fn check(&self, tables: &ClusterTables) -> Result<(), String> {
         for table in TableIndex::all() {
             let (Some((was, key)), Some(is)) = (&self.0[table.index()], tables.kind(table)) else {
@@ -80,12 +81,12 @@ impl TablesNeeded {
     }
 }
 
-/// What a cluster's tables are, as far as its nodes tell.
+/// The kind of each table in a cluster, or `None` if no node has reported it.
 #[derive(Debug)]
 pub(super) struct ClusterTables([Option<TableKind>; TABLES]);
 
 impl ClusterTables {
-    /// Those of this cluster.
+    /// Reads the table kinds from the status of the cluster's nodes.
     pub(super) fn of(cluster: &Cluster) -> ClusterTables {
         let mut kinds = [None; TABLES];
         let statuses = cluster.nodes.iter().filter_map(|node| node.status.as_ref());
@@ -113,7 +114,8 @@ impl ClusterTables {
         *self.0.get(table.index())?
     }
 
-    /// Whether the table is known to be eventual: it takes strings, and not how they were encoded.
+    /// Returns whether `table` is known to be eventual. Such a table accepts strings, but not in
+    /// their internal encoding.
     pub(super) fn is_eventual(&self, table: TableIndex) -> bool {
         self.kind(table).is_some_and(|kind| kind != TableKind::Strong)
     }

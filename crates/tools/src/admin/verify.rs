@@ -1,47 +1,49 @@
-//! `status --verify`: whether the copies of each partition hold the same.
+//! `status --verify`: checks that the replicas of each partition have identical data.
 //!
-//! One logged operation a partition has all of its replicas work out a digest at the same place of the log
-//! ([`quorate_store::tables`]). The digests come with the status of each node.
+//! The tool appends one operation to each partition's log, so that all replicas compute a digest at
+//! the same log position ([`quorate_store::tables`]). Each node then reports its digests in its
+//! status.
 
-use super::{Cluster, Node, ask, availability, said, show};
+use super::{Cluster, Node, availability, call, show, unexpected_reply};
 use quorate_resp::Value;
 use serde_json::Value as Json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
-/// How often is looked, and how many looks may bring nothing new.
-const LOOK: Duration = Duration::from_millis(200);
-const IDLE_LOOKS_MAX: u32 = 150;
+/// The interval between status polls. Polling stops after `IDLE_POLLS_MAX` consecutive polls
+/// without a new digest.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const IDLE_POLLS_MAX: u32 = 150;
 
 /// The digests of a partition, by node.
 type Digests = BTreeMap<u16, String>;
 
-/// Has all replicas work out their digests, and compares them.
+/// Makes all replicas compute their digests, and compares them.
 pub(super) fn compare(mut cluster: Cluster) -> Result<(), String> {
     // A partition whose nodes are all down would be missing from the comparison.
     let missing = availability::unavailable(&cluster.nodes);
-    // It only tells this run from others.
+    // The token only needs to distinguish this run from other runs.
     let token = format!("{:016x}", RandomState::new().hash_one(std::process::id()));
     let wanted = voters(&cluster);
     for partition in wanted.keys() {
         let words = ["CLUSTER", "VERIFY", &partition.to_string(), &token];
         let mut answers = cluster.nodes.iter().filter(|node| node.status.is_some());
         let node = answers.next().ok_or("no node answers")?;
-        match ask(&mut node.link()?, &words)? {
+        match call(&mut node.link()?, &words)? {
             Value::Simple(_) => {}
-            other => return Err(format!("partition {partition}: {}", said(&other))),
+            other => return Err(format!("partition {partition}: {}", unexpected_reply(&other))),
         }
     }
     let (mut found, mut idle) = (BTreeMap::new(), 0);
-    while idle < IDLE_LOOKS_MAX && count(&found) < wanted.values().map(BTreeSet::len).sum() {
-        std::thread::sleep(LOOK);
-        cluster.nodes.iter_mut().for_each(Node::look);
+    while idle < IDLE_POLLS_MAX && count(&found) < wanted.values().map(BTreeSet::len).sum() {
+        std::thread::sleep(POLL_INTERVAL);
+        cluster.nodes.iter_mut().for_each(Node::refresh_status);
         let seen = digests(&cluster, &token);
         idle = if count(&seen) > count(&found) { 0 } else { idle + 1 };
         found = seen;
     }
-    tell(&wanted, &found)?;
+    report(&wanted, &found)?;
     if missing.is_empty() { Ok(()) } else { Err(availability::describe(&missing)) }
 }
 
@@ -54,7 +56,7 @@ fn replicas(node: &Node) -> impl Iterator<Item = &Json> {
     status.and_then(|status| status["replicas"].as_array()).into_iter().flatten()
 }
 
-/// The nodes that hold each partition, as any of them says.
+/// Returns the voters of each partition, as the union of all nodes' reports.
 fn voters(cluster: &Cluster) -> BTreeMap<u64, BTreeSet<u16>> {
     let mut wanted: BTreeMap<u64, BTreeSet<u16>> = BTreeMap::new();
     for one in cluster.nodes.iter().flat_map(replicas) {
@@ -79,7 +81,7 @@ fn digests(cluster: &Cluster, token: &str) -> BTreeMap<u64, Digests> {
     found
 }
 
-fn tell(
+fn report(
     wanted: &BTreeMap<u64, BTreeSet<u16>>,
     found: &BTreeMap<u64, Digests>,
 ) -> Result<(), String> {
@@ -115,12 +117,12 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_differs_or_is_silent_is_told() {
+    fn differing_or_missing_digest_is_reported() {
         let wanted = BTreeMap::from([(4, BTreeSet::from([1, 2, 3]))]);
-        assert!(tell(&wanted, &digests(&[(1, "a"), (2, "a"), (3, "a")])).is_ok());
-        let differ = tell(&wanted, &digests(&[(1, "a"), (2, "b"), (3, "a")])).unwrap_err();
+        assert!(report(&wanted, &digests(&[(1, "a"), (2, "a"), (3, "a")])).is_ok());
+        let differ = report(&wanted, &digests(&[(1, "a"), (2, "b"), (3, "a")])).unwrap_err();
         assert!(differ.contains("partition 4: copies DIFFER: node 1 a, node 2 b"), "{differ}");
-        let silent = tell(&wanted, &digests(&[(1, "a"), (2, "a")])).unwrap_err();
+        let silent = report(&wanted, &digests(&[(1, "a"), (2, "a")])).unwrap_err();
         assert_eq!(silent, "partition 4: no digest from nodes 3");
     }
 }

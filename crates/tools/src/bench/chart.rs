@@ -1,4 +1,4 @@
-//! The seconds of a run as a picture: operations above, latencies below, on one time axis.
+//! The SVG chart of a benchmark run: throughput above and latency below, with a shared time axis.
 
 use std::path::Path;
 
@@ -8,13 +8,13 @@ use plotters::prelude::*;
 
 use super::Second;
 
-type Drawn = Result<(), Box<dyn std::error::Error>>;
+type DrawResult = Result<(), Box<dyn std::error::Error>>;
 
 const SIZE: (u32, u32) = (960, 640);
 const OPERATIONS_HEIGHT: u32 = 400;
 const MARGIN: u32 = 12;
 const FONT: (&str, u32) = ("sans-serif", 14);
-/// Distinguishable without telling red from green (Okabe and Ito).
+/// Colours from the Okabe-Ito palette, which is safe for red-green colour blindness.
 const COLOURS: [RGBColor; 5] = [
     RGBColor(0, 0, 0),
     RGBColor(0, 114, 178),
@@ -23,7 +23,7 @@ const COLOURS: [RGBColor; 5] = [
     RGBColor(204, 121, 167),
 ];
 
-/// A line of the chart: its name and a value a second.
+/// A named data series with one point per second.
 struct Line {
     name: &'static str,
     colour: RGBColor,
@@ -46,8 +46,8 @@ impl Line {
     }
 }
 
-/// Draws the seconds into an SVG file.
-pub(super) fn draw(path: &Path, seconds: &[Second]) -> Drawn {
+/// Draws the per-second measurements into an SVG file.
+pub(super) fn draw(path: &Path, seconds: &[Second]) -> DrawResult {
     let mut operations = vec![Line::new("all", COLOURS[0], seconds, |second| second.operations)];
     if let Some(first) = seconds.first() {
         for (column, &(kind, _)) in first.by_kind.iter().enumerate() {
@@ -56,7 +56,7 @@ pub(super) fn draw(path: &Path, seconds: &[Second]) -> Drawn {
                 .push(Line::new(kind.name(), colour, seconds, |second| second.by_kind[column].1));
         }
     }
-    // A kind that was never asked would only hide the axis.
+    // Omit request types that were never sent, because their lines would cover the axis.
     operations.retain(|line| line.peak() > 0);
     let latencies = [
         Line::new("p50", COLOURS[1], seconds, |second| second.p50_micros),
@@ -78,9 +78,9 @@ fn panel(
     caption: &str,
     end: u64,
     lines: &[Line],
-) -> Drawn {
+) -> DrawResult {
     let peak = lines.iter().map(Line::peak).max().unwrap_or(0).max(1);
-    // The room above the highest line is the legend's.
+    // Leave space above the highest line for the legend.
     let mut chart: ChartContext<'_, _, Cartesian2d<RangedCoordu64, RangedCoordu64>> =
         ChartBuilder::on(area)
             .caption(caption, FONT)
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn draws_what_was_asked_and_bears_short_runs() -> Drawn {
+    fn chart_omits_unused_kinds_and_handles_short_runs() -> DrawResult {
         let folder = tempfile::tempdir()?;
         let path = folder.path().join("seconds.svg");
         for seconds in [0, 1, 5] {

@@ -1,4 +1,4 @@
-//! The client's connection: requests out, whole replies in, one at a time.
+//! A blocking RESP connection that sends requests and reads one complete reply at a time.
 
 use quorate_resp::{ReplyError, ReplyReader, Value, encode_request};
 use quorate_transport::dial::{Channel, Dialler};
@@ -7,83 +7,83 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// How long a connection may take to be made.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
+/// The timeout for establishing a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why there is no reply.
+/// The reason that no reply was received.
 #[derive(Debug)]
 pub(crate) enum LinkError {
-    /// No process listens there.
+    /// Connecting or logging in to this address failed.
     Connect(String, io::Error),
-    /// The server closed the connection. Whether the command took effect is not known.
+    /// The server closed the connection. The command may or may not have been executed.
     Closed,
-    /// The connection broke. Whether the command took effect is not known.
+    /// An I/O error occurred. The command may or may not have been executed.
     Broken(io::Error),
-    /// What came is no reply.
-    NoReply(ReplyError),
+    /// The server sent invalid RESP.
+    Protocol(ReplyError),
 }
 
 impl fmt::Display for LinkError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             LinkError::Connect(address, error) => {
-                write!(f, "Could not connect to {address}: {}", bare(error))
+                write!(f, "Could not connect to {address}: {}", without_error_code(error))
             }
             LinkError::Closed => f.write_str("Error: Server closed the connection"),
             LinkError::Broken(error) => match error.kind() {
                 io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
                     f.write_str("Error: no answer in time")
                 }
-                _ => write!(f, "Error: {}", bare(error)),
+                _ => write!(f, "Error: {}", without_error_code(error)),
             },
-            LinkError::NoReply(error) => write!(f, "Error: Protocol error, {error}"),
+            LinkError::Protocol(error) => write!(f, "Error: Protocol error, {error}"),
         }
     }
 }
 
-/// The system's words for an error, without its number.
-fn bare(error: &io::Error) -> String {
+/// Returns the error's message without the `(os error N)` suffix.
+fn without_error_code(error: &io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or_default().to_owned()
 }
 
-/// A connection that is there or not.
+/// A connection to a server, which may currently be disconnected.
 #[derive(Debug)]
 pub(crate) struct Link {
     host: String,
     port: u16,
     dialler: Dialler,
     stream: Option<Channel<TcpStream>>,
-    /// How long the server may be silent; for ever, if this is not said.
-    patience: Option<Duration>,
-    /// What came and has not been returned.
+    /// The read and write timeout. `None` waits indefinitely.
+    timeout: Option<Duration>,
+    /// The received bytes that have not yet been returned as a reply.
     input: Vec<u8>,
     reader: ReplyReader,
 }
 
 impl Link {
-    /// A link to a server; nothing is connected yet.
+    /// Creates a link to a server, without connecting.
     pub(crate) fn new(host: String, port: u16, dialler: Dialler) -> Link {
         let (input, reader) = (Vec::new(), ReplyReader::new());
-        Link { host, port, dialler, stream: None, patience: None, input, reader }
+        Link { host, port, dialler, stream: None, timeout: None, input, reader }
     }
 
-    /// The same, to a server that may be silent for so long and not longer.
-    pub(crate) fn with_patience(self, patience: Duration) -> Link {
-        Link { patience: Some(patience), ..self }
+    /// Sets the read and write timeout.
+    pub(crate) fn with_timeout(self, timeout: Duration) -> Link {
+        Link { timeout: Some(timeout), ..self }
     }
 
-    /// The server's address, as people write it.
+    /// Returns the server's address as `host:port`, with an IPv6 host in brackets.
     pub(crate) fn address(&self) -> String {
         let (host, port) = (&self.host, self.port);
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
     }
 
-    /// Whether a connection is there that the server has not closed meanwhile.
+    /// Returns whether the link is connected and the server has not closed the connection.
     pub(crate) fn is_alive(&mut self) -> bool {
         let Some(stream) = &mut self.stream else { return false };
         let mut byte = [0];
-        // A read that would have to wait says that all is well.
+        // A read that would block means that the connection is still open.
         let alive = match stream.socket.set_nonblocking(true).and_then(|()| stream.read(&mut byte))
         {
             Ok(read) => {
@@ -99,15 +99,15 @@ impl Link {
         alive
     }
 
-    /// Connects, in place of any connection before.
+    /// Connects and logs in, replacing any existing connection.
     pub(crate) fn connect(&mut self) -> Result<(), LinkError> {
         self.stream = None;
         self.input.clear();
         self.reader = ReplyReader::new();
         let dialled =
-            self.dialler.log_in(&self.host, self.port, CONNECT_PATIENCE).and_then(|stream| {
-                stream.socket.set_read_timeout(self.patience)?;
-                stream.socket.set_write_timeout(self.patience)?;
+            self.dialler.log_in(&self.host, self.port, CONNECT_TIMEOUT).and_then(|stream| {
+                stream.socket.set_read_timeout(self.timeout)?;
+                stream.socket.set_write_timeout(self.timeout)?;
                 Ok(stream)
             });
         let stream = dialled.map_err(|error| LinkError::Connect(self.address(), error))?;
@@ -121,30 +121,30 @@ impl Link {
         encode_request(words, &mut request);
         let Some(stream) = &mut self.stream else { return Err(LinkError::Closed) };
         let sent = stream.write_all(&request).and_then(|()| stream.flush());
-        self.live(sent)
+        self.disconnect_on_error(sent)
     }
 
-    /// Waits for the next reply, or news that was not asked for.
+    /// Waits for the next reply or push message.
     pub(crate) fn receive(&mut self) -> Result<Value, LinkError> {
         loop {
             let whole = self.reader.next(&self.input);
-            if let Some(length) = whole.map_err(|error| self.nonsense(error))? {
+            if let Some(length) = whole.map_err(|error| self.protocol_error(error))? {
                 let parsed = Value::parse(&self.input[..length]);
                 self.input.drain(..length);
                 return match parsed {
                     Ok(Some((value, _))) => Ok(value),
-                    Ok(None) => Err(self.nonsense(ReplyError::Short)),
-                    Err(error) => Err(self.nonsense(error)),
+                    Ok(None) => Err(self.protocol_error(ReplyError::Short)),
+                    Err(error) => Err(self.protocol_error(error)),
                 };
             }
             let Some(stream) = &mut self.stream else { return Err(LinkError::Closed) };
             let mut piece = [0; 16 << 10];
             let read = match stream.read(&mut piece) {
-                // This process was stopped, as by Ctrl-Z, and goes on (signal(7)).
+                // The process was suspended and resumed, for example with Ctrl-Z. See signal(7).
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 read => read,
             };
-            match self.live(read)? {
+            match self.disconnect_on_error(read)? {
                 0 => {
                     self.stream = None;
                     return Err(LinkError::Closed);
@@ -154,8 +154,8 @@ impl Link {
         }
     }
 
-    /// A connection is over with its first error.
-    fn live<T>(&mut self, result: io::Result<T>) -> Result<T, LinkError> {
+    /// Drops the connection if `result` is an error, and converts the error.
+    fn disconnect_on_error<T>(&mut self, result: io::Result<T>) -> Result<T, LinkError> {
         result.map_err(|error| {
             self.stream = None;
             match error.kind() {
@@ -165,8 +165,8 @@ impl Link {
         })
     }
 
-    fn nonsense(&mut self, error: ReplyError) -> LinkError {
+    fn protocol_error(&mut self, error: ReplyError) -> LinkError {
         self.stream = None;
-        LinkError::NoReply(error)
+        LinkError::Protocol(error)
     }
 }

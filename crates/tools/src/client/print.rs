@@ -1,22 +1,22 @@
-//! Replies as redis-cli prints them: for people, or bare.
+//! Formats replies as redis-cli does, either for a terminal or raw.
 
 use quorate_resp::Value;
 use std::io::Write;
 
-/// What a reply is printed for.
+/// The output format for replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Style {
-    /// For people: types named, strings quoted, elements numbered.
+    /// Human-readable output, with type labels, quoted strings and numbered elements.
     Terminal,
-    /// For programs: what it is and nothing else.
+    /// The bare values, for use by other programs.
     Raw,
 }
 
-/// A reply to this command, printed.
+/// Formats the reply to `command`.
 pub(super) fn print(value: &Value, command: &[Vec<u8>], style: Style) -> Vec<u8> {
     let mut out = Vec::new();
     match style {
-        // Texts for people end their lines themselves.
+        // Preformatted text contains its own line endings.
         Style::Terminal if is_text(command) => raw(value, &mut out),
         Style::Terminal => terminal(value, "", &mut out),
         Style::Raw => {
@@ -27,7 +27,7 @@ pub(super) fn print(value: &Value, command: &[Vec<u8>], style: Style) -> Vec<u8>
     out
 }
 
-/// Whether a command answers with a text that is laid out for people already.
+/// Returns whether the reply to `command` is preformatted text, as for `INFO`.
 fn is_text(command: &[Vec<u8>]) -> bool {
     let word = |at: usize| command.get(at).map(|word| word.to_ascii_lowercase());
     let second = word(1).unwrap_or_default();
@@ -47,8 +47,8 @@ fn is_text(command: &[Vec<u8>]) -> bool {
     }
 }
 
-/// Appends lines; those after the first begin with `indent`, which their elder wrote already for
-/// the first.
+/// Appends `value` in the terminal format. Every line but the first starts with `indent`; the
+/// caller has already written the first line's prefix.
 fn terminal(value: &Value, indent: &str, out: &mut Vec<u8>) {
     match value {
         Value::Error(text) => line(out, &["(error) ", text]),
@@ -80,7 +80,7 @@ fn terminal(value: &Value, indent: &str, out: &mut Vec<u8>) {
                 out.extend_from_slice(b" => ");
                 let begin = out.len();
                 terminal(value, &numbers.inner, out);
-                // What takes several lines begins on one of its own.
+                // A multi-line value starts on a new line.
                 if out[begin..out.len() - 1].contains(&b'\n') {
                     let line = format!("\n{}", numbers.inner);
                     out.splice(begin..begin, line.bytes());
@@ -101,11 +101,11 @@ fn list(elements: &[Value], sign: char, empty: &str, indent: &str, out: &mut Vec
     }
 }
 
-/// The numbers before elements, as wide as the last of them.
+/// The numbering of an aggregate's elements, padded to the width of the largest number.
 struct Numbers {
     width: usize,
     sign: char,
-    /// What lines inside an element begin with.
+    /// The indentation of lines within an element.
     inner: String,
 }
 
@@ -129,7 +129,7 @@ fn line(out: &mut Vec<u8>, pieces: &[&str]) {
     out.push(b'\n');
 }
 
-/// Appends a string in quotes, with what cannot be printed as C would write it.
+/// Appends a quoted string, with C-style escapes for unprintable bytes.
 fn quote(bytes: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
     for &byte in bytes {
@@ -141,7 +141,7 @@ fn quote(bytes: &[u8], out: &mut Vec<u8>) {
             0x07 => out.extend(b"\\a"),
             0x08 => out.extend(b"\\b"),
             b' '..=b'~' => out.push(byte),
-            // Writing into memory does not fail.
+            // Writing to a Vec cannot fail.
             _ => drop(write!(out, "\\x{byte:02x}")),
         }
     }
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn maps_and_sets_are_told_from_lists() {
+    fn maps_and_sets_have_distinct_markers() {
         let set = Value::Set(vec![Value::Bool(true), Value::Double(1.5)]);
         let map = Value::Map(vec![(bulk("a"), set), (bulk("b"), Value::Map(vec![]))]);
         let expected = "\

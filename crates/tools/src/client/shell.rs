@@ -1,4 +1,4 @@
-//! What the client remembers from one command to the next, and how it runs one.
+//! The client's session state and command execution.
 
 use super::link::{Link, LinkError};
 use super::print::{Style, print};
@@ -6,18 +6,18 @@ use crate::output;
 use quorate_resp::Value;
 use std::io::{self, Write};
 
-/// How things go on after a line.
+/// The outcome of an input line, which determines whether the client continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
-    /// With the next line.
+    /// The client can read the next line.
     More,
-    /// The connection is gone.
+    /// The connection was lost.
     Lost,
-    /// Not at all.
+    /// The user entered `quit` or `exit`.
     Quit,
 }
 
-/// Which replies the server was told to send.
+/// The reply mode set by `CLIENT REPLY`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Replies {
     All,
@@ -25,42 +25,42 @@ enum Replies {
     None,
 }
 
-/// A conversation with a server.
+/// A client session with a server.
 #[derive(Debug)]
 pub(super) struct Shell {
     link: Link,
     style: Style,
     resp3: bool,
     table: u32,
-    /// The table that was chosen before MULTI, while a transaction is being queued.
+    /// The table that was selected before `MULTI`. `None` outside a transaction.
     queuing: Option<u32>,
     replies: Replies,
     failed: bool,
 }
 
 impl Shell {
-    /// A conversation that begins in this table.
+    /// Creates a session that starts in `table`.
     pub(super) fn new(link: Link, table: u32, resp3: bool, style: Style) -> Shell {
         let (queuing, replies) = (None, Replies::All);
         Shell { link, style, resp3, table, queuing, replies, failed: false }
     }
 
-    /// Whether anything was answered with an error, or not at all.
+    /// Returns whether any command returned an error or could not be completed.
     pub(super) fn failed(&self) -> bool {
         self.failed
     }
 
-    /// Something went wrong before it reached the server.
+    /// Records a client-side error, such as an unparsable line.
     pub(super) fn fail(&mut self) {
         self.failed = true;
     }
 
-    /// A person saw the errors.
-    pub(super) fn forgive(&mut self) {
+    /// Clears the failure flag. Errors in an interactive session do not affect the exit code.
+    pub(super) fn clear_failure(&mut self) {
         self.failed = false;
     }
 
-    /// What to show before a line.
+    /// Returns the prompt.
     pub(super) fn prompt(&mut self) -> String {
         if !self.link.is_alive() {
             return "not connected> ".into();
@@ -75,7 +75,8 @@ impl Shell {
         prompt + "> "
     }
 
-    /// Connects if need be and says so when that fails: whether there is a connection.
+    /// Connects if necessary, and prints the error if that fails. Returns whether the session is
+    /// connected.
     pub(super) fn connect(&mut self) -> io::Result<bool> {
         if self.link.is_alive() {
             return Ok(true);
@@ -84,36 +85,36 @@ impl Shell {
         if let Some(before) = self.queuing.take() {
             self.table = before;
         }
-        match self.greet() {
+        match self.handshake() {
             Ok(()) => Ok(true),
             Err(error) => self.lost(&error).map(|_| false),
         }
     }
 
-    /// Connects, chooses the protocol and the table.
-    fn greet(&mut self) -> Result<(), LinkError> {
+    /// Connects, then selects the protocol version and the table.
+    fn handshake(&mut self) -> Result<(), LinkError> {
         self.link.connect()?;
         let hello = ["HELLO".into(), "3".into()];
         let select = ["SELECT".into(), self.table.to_string()];
         let first = [(self.resp3, hello), (self.table != 0, select)];
-        for (_, words) in first.iter().filter(|(wanted, _)| *wanted) {
-            let request: Vec<Vec<u8>> = words.iter().map(|word| word.clone().into()).collect();
+        for (_, args) in first.iter().filter(|(wanted, _)| *wanted) {
+            let request: Vec<Vec<u8>> = args.iter().map(|word| word.clone().into()).collect();
             self.link.send(&request)?;
             if let Value::Error(text) = self.link.receive()? {
-                output::tell(&format!("{} failed: {text}", words.join(" ")));
+                output::eprint_line(&format!("{} failed: {text}", args.join(" ")));
                 self.failed = true;
             }
         }
         Ok(())
     }
 
-    /// Runs one command and prints what is answered.
-    pub(super) fn command(&mut self, words: &[Vec<u8>]) -> io::Result<Next> {
+    /// Runs one command and prints its reply.
+    pub(super) fn command(&mut self, args: &[Vec<u8>]) -> io::Result<Next> {
         if !self.connect()? {
             return Ok(Next::Lost);
         }
-        let replied = self.is_answered(words);
-        if let Err(error) = self.link.send(words) {
+        let replied = self.expects_reply(args);
+        if let Err(error) = self.link.send(args) {
             return self.lost(&error);
         }
         if !replied {
@@ -125,14 +126,14 @@ impl Shell {
                 Err(error) => return self.lost(&error),
             };
             let mut out = io::stdout().lock();
-            out.write_all(&print(&reply, words, self.style))?;
+            out.write_all(&print(&reply, args, self.style))?;
             out.flush()?;
-            if matches!(reply, Value::Push(_)) && !is_endless(words) {
+            if matches!(reply, Value::Push(_)) && !is_streaming(args) {
                 continue;
             }
             self.failed |= reply.is_error();
-            self.learn(words, &reply);
-            if reply.is_error() || !is_endless(words) {
+            self.update_state(args, &reply);
+            if reply.is_error() || !is_streaming(args) {
                 return Ok(Next::More);
             }
         }
@@ -141,16 +142,16 @@ impl Shell {
     fn lost(&mut self, error: &LinkError) -> io::Result<Next> {
         self.failed = true;
         io::stdout().flush()?;
-        output::tell(&error.to_string());
+        output::eprint_line(&error.to_string());
         Ok(Next::Lost)
     }
 
-    /// Whether a command is answered, after what CLIENT REPLY has asked for.
-    fn is_answered(&mut self, words: &[Vec<u8>]) -> bool {
+    /// Returns whether the server will reply to this command, and tracks the `CLIENT REPLY` mode.
+    fn expects_reply(&mut self, args: &[Vec<u8>]) -> bool {
         let is = |at: usize, name: &str| {
-            words.get(at).is_some_and(|word| word.eq_ignore_ascii_case(name.as_bytes()))
+            args.get(at).is_some_and(|word| word.eq_ignore_ascii_case(name.as_bytes()))
         };
-        if words.len() == 3 && is(0, "client") && is(1, "reply") {
+        if args.len() == 3 && is(0, "client") && is(1, "reply") {
             if is(2, "on") {
                 self.replies = Replies::All;
                 return true;
@@ -173,13 +174,13 @@ impl Shell {
         }
     }
 
-    /// Keeps what the prompt tells in step with what the server did.
-    fn learn(&mut self, words: &[Vec<u8>], reply: &Value) {
-        let name = words[0].to_ascii_lowercase();
+    /// Updates the session state shown in the prompt after a command such as `SELECT` or `MULTI`.
+    fn update_state(&mut self, args: &[Vec<u8>], reply: &Value) {
+        let name = args[0].to_ascii_lowercase();
         let done = !reply.is_error();
-        match (&name[..], words.len()) {
+        match (&name[..], args.len()) {
             (b"select", 2) if done => {
-                let chosen = std::str::from_utf8(&words[1]).unwrap_or_default();
+                let chosen = std::str::from_utf8(&args[1]).unwrap_or_default();
                 self.table = chosen.parse().unwrap_or(self.table);
             }
             (b"multi", 1) if done => self.queuing = Some(self.table),
@@ -200,8 +201,8 @@ impl Shell {
     }
 }
 
-/// Whether a command is answered until it is interrupted.
-fn is_endless(words: &[Vec<u8>]) -> bool {
-    let name = words[0].to_ascii_lowercase();
+/// Returns whether a command streams replies until it is interrupted.
+fn is_streaming(args: &[Vec<u8>]) -> bool {
+    let name = args[0].to_ascii_lowercase();
     matches!(&name[..], b"monitor" | b"subscribe" | b"psubscribe" | b"ssubscribe")
 }

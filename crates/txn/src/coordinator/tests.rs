@@ -1,10 +1,10 @@
-//! Scripts of one Coordinator, and what its transactions add up.
+//! Golden tests of one Coordinator, and tests of its limits.
 
 use super::*;
-use crate::protocol::{Claim, Granule};
+use crate::protocol::{LockKey, LockRequest};
 use quorate_base::ids::TableIndex;
 use quorate_batch::{Batch, OpCode, OpHead};
-use quorate_cluster::slots::Ring;
+use quorate_cluster::slots::SlotRanges;
 use quorate_store::key_state::HeldValue;
 use quorate_store::tables::Access;
 use quorate_store::value::ValueBuf;
@@ -13,8 +13,9 @@ use quorate_testkit::lists::{EXPIRE, FAILED, Lists};
 use std::error::Error;
 use std::fmt::Write;
 
-/// Scripts of one Coordinator, on node 1 of three; partition 0 is node 1's, and so on.
-struct Script(Transactions<Lists>);
+/// Runs golden tests against the Coordinator of node 1 of 3. Node 1 leads partition 0, node 2 leads
+/// partition 1, and so on.
+struct CoordinatorRunner(Transactions<Lists>);
 
 fn head(code: u16, partition: PartitionId) -> OpHead {
     let table = TableIndex::default();
@@ -25,33 +26,38 @@ fn key(partition: PartitionId) -> Vec<u8> {
     format!("k{partition}").into_bytes()
 }
 
-fn work(mode: Mode, partitions: &[PartitionId]) -> Work {
+fn work(mode: Mode, partitions: &[PartitionId]) -> TxnRequest {
     let share = |id: &PartitionId| {
-        let mut share = Share::default();
-        let granule = Granule::Key(TableIndex::default(), key(*id));
+        let mut share = TxnPart::default();
+        let granule = LockKey::Key(TableIndex::default(), key(*id));
         match mode {
             Mode::Read => share.batch.push(head(0, *id), [key(*id).as_slice()]),
             Mode::Write => share.batch.push(head(1, *id), [key(*id).as_slice(), b"tag1"]),
-            Mode::Gather | Mode::Interactive { .. } => {
-                share.claims.push(Claim { granule, access: Access::Write })
+            Mode::ReadModifyWrite | Mode::Interactive { .. } => {
+                share.locks.push(LockRequest { key: granule, access: Access::Write })
             }
-            Mode::Ask => {
-                share.claims.push(Claim { granule, access: Access::Write });
+            Mode::Conditional => {
+                share.locks.push(LockRequest { key: granule, access: Access::Write });
                 share.batch.push(head(0, *id), [key(*id).as_slice()]);
             }
         }
         (*id, share)
     };
-    let mut script = Batch::new();
-    if matches!(mode, Mode::Gather | Mode::Ask) {
+    let mut coordinator_ops = Batch::new();
+    if matches!(mode, Mode::ReadModifyWrite | Mode::Conditional) {
         let keys: Vec<Vec<u8>> = partitions.iter().copied().map(key).collect();
         let args = keys.iter().map(Vec::as_slice).chain([b"tag1".as_slice()]);
-        script.push(head(2, PartitionId(0)), args);
+        coordinator_ops.push(head(2, PartitionId(0)), args);
     }
-    Work { mode, shares: partitions.iter().map(share).collect(), script, is_one: false }
+    TxnRequest {
+        mode,
+        parts: partitions.iter().map(share).collect(),
+        coordinator_ops,
+        is_all_or_nothing: false,
+    }
 }
 
-fn tell(effect: &TxnEffect) -> String {
+fn describe(effect: &TxnEffect) -> String {
     match effect {
         TxnEffect::Partition(to, ToPartition::Lock(lock)) => {
             format!("p{to} lock attempt={} age={}", lock.txn.attempt, lock.age.time)
@@ -84,7 +90,7 @@ fn tell(effect: &TxnEffect) -> String {
         }
         TxnEffect::Partition(to, ToPartition::Decide(decide)) => {
             let what = if decide.deciding { "decide" } else { "told" };
-            format!("p{to} {what} {:?} attempt={}", decide.verdict, decide.txn.attempt)
+            format!("p{to} {what} {:?} attempt={}", decide.decision, decide.txn.attempt)
         }
         TxnEffect::Partition(to, ToPartition::Confirm { txn, .. }) => {
             format!("p{to} confirm attempt={}", txn.attempt)
@@ -93,15 +99,15 @@ fn tell(effect: &TxnEffect) -> String {
             format!("p{to} poll attempt={}", txn.attempt)
         }
         TxnEffect::Partition(to, message) => format!("p{to} {message:?}"),
-        TxnEffect::Shown(client, ..) => format!("client {} is shown its keys", client.0),
-        TxnEffect::Reply(client, Ended::Done(replies)) => {
+        TxnEffect::KeysLocked(client, ..) => format!("client {} is shown its keys", client.0),
+        TxnEffect::Reply(client, TxnResult::Done(replies)) => {
             format!("client {} done, {} replies", client.0, replies.len())
         }
         TxnEffect::Reply(client, ended) => format!("client {} {ended:?}", client.0),
     }
 }
 
-impl goldenscript::Runner for Script {
+impl goldenscript::Runner for CoordinatorRunner {
     type Command = goldenscript::Command;
 
     fn run(
@@ -125,35 +131,36 @@ impl goldenscript::Runner for Script {
                 let mode = match args.next::<String>()?.as_str() {
                     "read" => Mode::Read,
                     "write" => Mode::Write,
-                    "ask" => Mode::Ask,
-                    _ => Mode::Gather,
+                    "ask" => Mode::Conditional,
+                    _ => Mode::ReadModifyWrite,
                 };
-                let (is_one, sets_ttl) = (args.key("one", false)?, args.key("ttl", false)?);
+                let (is_all_or_nothing, sets_ttl) =
+                    (args.key("one", false)?, args.key("ttl", false)?);
                 let client = ClientId(args.key("client", 1)?);
-                let ids = args.words().into_iter().map(|word| word.parse().map(PartitionId));
+                let ids = args.positional().into_iter().map(|word| word.parse().map(PartitionId));
                 let ids = ids.collect::<Result<Vec<_>, _>>()?;
-                let mut work = Work { is_one, ..work(mode, &ids) };
-                for (id, share) in work.shares.iter_mut().filter(|_| sets_ttl) {
+                let mut work = TxnRequest { is_all_or_nothing, ..work(mode, &ids) };
+                for (id, share) in work.parts.iter_mut().filter(|_| sets_ttl) {
                     share.batch.push(head(EXPIRE.0, *id), [key(*id).as_slice()]);
                 }
                 self.0.begin(client, work, now, &mut effects);
             }
-            // Each word is a client's write, with a digit for each partition.
+            // Each argument is one client's write, with one digit per partition.
             "arrive" => {
-                let arrivals = args.words().into_iter().zip(1..).map(|(word, client)| {
+                let arrivals = args.positional().into_iter().zip(1..).map(|(word, client)| {
                     let ids: Vec<_> =
                         word.bytes().map(|digit| PartitionId((digit - b'0').into())).collect();
                     (ClientId(client), work(Mode::Write, &ids))
                 });
                 self.0.begin_all(arrivals.collect(), now, &mut effects);
             }
-            "full" => handle(&mut self.0, ToCoordinator::Full { txn }, &mut effects),
+            "full" => handle(&mut self.0, ToCoordinator::OutOfMemory { txn }, &mut effects),
             "granted" => {
                 let length: usize = args.key("length", 0)?;
                 let stamp = Millis(args.key("stamp", 0)?);
                 let next = Some(Millis(args.key("expires", 0)?)).filter(|at| at.0 > 0);
                 let expiries = Expiries { next, any_missing: args.key("missing", false)? };
-                for word in args.words() {
+                for word in args.positional() {
                     let partition = PartitionId(word.parse()?);
                     let value = b"tag0".repeat(length);
                     let mut replies = Replies::default();
@@ -184,7 +191,7 @@ impl goldenscript::Runner for Script {
                 if let Some(vote) = vote.as_mut().filter(|_| failed) {
                     vote.push(FAILED);
                 }
-                for word in args.words() {
+                for word in args.positional() {
                     let (partition, vote) = (PartitionId(word.parse()?), vote.clone());
                     let voted = ToCoordinator::Voted { txn, partition, time: 0, vote };
                     handle(&mut self.0, voted, &mut effects);
@@ -192,7 +199,7 @@ impl goldenscript::Runner for Script {
             }
             "confirmed" => {
                 let held = args.key("held", true)?;
-                for word in args.words() {
+                for word in args.positional() {
                     let partition = PartitionId(word.parse()?);
                     let confirmed = ToCoordinator::Confirmed { txn, partition, held };
                     handle(&mut self.0, confirmed, &mut effects);
@@ -200,10 +207,10 @@ impl goldenscript::Runner for Script {
             }
             "decided" => {
                 let commit = args.key("commit", true)?;
-                let verdict = if commit { Verdict::Commit } else { Verdict::Abort };
-                handle(&mut self.0, ToCoordinator::Decided { txn, verdict }, &mut effects);
+                let decision = if commit { Decision::Commit } else { Decision::Abort };
+                handle(&mut self.0, ToCoordinator::Decided { txn, decision }, &mut effects);
             }
-            "lengthy" => handle(&mut self.0, ToCoordinator::Lengthy { txn }, &mut effects),
+            "lengthy" => handle(&mut self.0, ToCoordinator::LargeReplies { txn }, &mut effects),
             "expiring" => handle(&mut self.0, ToCoordinator::Expiring { txn }, &mut effects),
             "pending" => {
                 let partition = PartitionId(args.next()?);
@@ -211,24 +218,25 @@ impl goldenscript::Runner for Script {
             }
             "wound" => handle(&mut self.0, ToCoordinator::Wound { txn }, &mut effects),
             "inquire" => {
-                let inquire = ToCoordinator::Inquire { txn, asker: PartitionId(2) };
+                let inquire = ToCoordinator::QueryStatus { txn, requester: PartitionId(2) };
                 handle(&mut self.0, inquire, &mut effects);
             }
             "class" => {
                 let survives = match args.key("survives", "power".to_owned())?.as_str() {
-                    "nothing" => Survives::Nothing,
-                    "process" => Survives::Process,
-                    _ => Survives::Power,
+                    "nothing" => Persistence::Nothing,
+                    "process" => Persistence::Process,
+                    _ => Persistence::Power,
                 };
-                let strength = Strength { copies: args.key("copies", 1)?, survives };
-                self.0.keep(PartitionId(args.next()?), strength);
+                let strength = DurabilityLevel { replicas: args.key("copies", 1)?, survives };
+                self.0.set_durability_level(PartitionId(args.next()?), strength);
             }
             "up" => self.0.node_up(NodeId(args.next()?), Incarnation(1), now, &mut effects),
             "down" => self.0.node_down(NodeId(args.next()?), now, &mut effects),
             "tick" => {
-                // Nobody was away since the last one.
+                // Advance the timeout clock in small steps, so that the gap does not look like a
+                // process pause.
                 for ms in (0..now.mono).step_by(100) {
-                    self.0.patience.look(ms);
+                    self.0.timeout_clock.advance(ms);
                 }
                 self.0.tick(now, &mut effects);
             }
@@ -236,22 +244,22 @@ impl goldenscript::Runner for Script {
             name => return Err(format!("no command {name}").into()),
         }
         args.end()?;
-        let mut told = String::new();
+        let mut output = String::new();
         for effect in &effects {
-            writeln!(told, "{}", tell(effect))?;
+            writeln!(output, "{}", describe(effect))?;
         }
         if effects.is_empty() {
-            writeln!(told, "nothing")?;
+            writeln!(output, "nothing")?;
         }
-        Ok(told)
+        Ok(output)
     }
 }
 
-/// Three partitions, none of which sends too much, do so together: in a transaction of each mode.
+/// In every mode, three responses that are each within the size limit can exceed it together.
 #[test]
-fn what_partitions_send_is_added_up() {
+fn size_limit_applies_to_sum_of_all_responses() {
     let mebibytes = |count: usize| vec![0; count << 20];
-    for mode in [Mode::Read, Mode::Write, Mode::Gather, Mode::Ask] {
+    for mode in [Mode::Read, Mode::Write, Mode::ReadModifyWrite, Mode::Conditional] {
         for (each, too_much) in [(60, false), (70, true)] {
             let homes = Topology::of_leaders([NodeId(1); 3]).view();
             let (node, incarnation) = (NodeId(1), Incarnation(1));
@@ -264,7 +272,7 @@ fn what_partitions_send_is_added_up() {
             for partition in ids {
                 let mut replies = Replies::default();
                 let mut images = Vec::new();
-                if mode == Mode::Gather {
+                if mode == Mode::ReadModifyWrite {
                     let value = mebibytes(each);
                     let held = HeldValue { value: ValueBuf::string(value), expires: None };
                     let table = TableIndex::default();
@@ -293,39 +301,40 @@ fn what_partitions_send_is_added_up() {
                         images,
                     },
                 };
-                // The last one completes what is answered, and is not needed to see it refused.
-                let concludes = matches!(mode, Mode::Gather | Mode::Ask);
+                // The last grant would start the evaluation, so send it only if it exceeds the
+                // limit.
+                let concludes = matches!(mode, Mode::ReadModifyWrite | Mode::Conditional);
                 if !concludes || partition != ids[2] || too_much {
                     transactions.handle(message, now, &mut effects);
                 }
             }
-            let refused = TxnEffect::Reply(ClientId(1), Ended::Refused(Refusal::TooMuch));
+            let refused = TxnEffect::Reply(ClientId(1), TxnResult::Refused(Refusal::CostLimit));
             assert_eq!(effects.contains(&refused), too_much, "{mode:?}");
             assert_eq!(transactions.active(), usize::from(!too_much), "{mode:?}");
         }
     }
 }
 
-/// It locks them too, in the partitions where they are, before it runs again.
+/// The retry also locks the missed keys, each in its own partition.
 #[test]
-fn a_script_begins_again_with_the_keys_that_it_missed() {
+fn evaluation_retries_with_missed_keys() {
     let homes = Topology::of_leaders([NodeId(1); 3]).view();
     let mut transactions: Transactions<Lists> =
         Transactions::new(NodeId(1), Incarnation(1), homes, KeyHasher::new(0), 100);
-    let atlas = Atlas::new(Ring::new(3), |_| 0);
-    transactions.map(atlas.clone());
+    let atlas = SlotMap::new(SlotRanges::new(3), |_| 0);
+    transactions.set_slot_map(atlas.clone());
     let (now, mut effects, table) = (Now::default(), Vec::new(), TableIndex::default());
-    let mut work = work(Mode::Gather, &[PartitionId(0)]);
-    work.script = Batch::new();
-    work.script.push(head(2, PartitionId(0)), [&b"k0"[..], b"a", b"b", b"c", b"tag1"]);
+    let mut work = work(Mode::ReadModifyWrite, &[PartitionId(0)]);
+    work.coordinator_ops = Batch::new();
+    work.coordinator_ops.push(head(2, PartitionId(0)), [&b"k0"[..], b"a", b"b", b"c", b"tag1"]);
     transactions.begin(ClientId(1), work, now, &mut effects);
     let mut grant = |transactions: &mut Transactions<Lists>, attempt: u32| {
         let mut locked = Vec::new();
         for effect in std::mem::take(&mut effects) {
             let TxnEffect::Partition(partition, ToPartition::Lock(lock)) = effect else { continue };
             assert_eq!(lock.txn.attempt, attempt);
-            let keys = lock.share.claims.iter().filter_map(|claim| match &claim.granule {
-                Granule::Key(_, key) => Some(key.clone()),
+            let keys = lock.part.locks.iter().filter_map(|claim| match &claim.key {
+                LockKey::Key(_, key) => Some(key.clone()),
                 _ => None,
             });
             let keys: Vec<Vec<u8>> = keys.collect();
@@ -383,10 +392,11 @@ fn scripts() {
     for name in scripts {
         let homes = Topology::of_leaders([NodeId(1), NodeId(2), NodeId(3)]).view();
         let hasher = KeyHasher::new(0);
-        let mut script = Script(Transactions::new(NodeId(1), Incarnation(1), homes, hasher, 100));
+        let mut script =
+            CoordinatorRunner(Transactions::new(NodeId(1), Incarnation(1), homes, hasher, 100));
         script.0.node_up(NodeId(2), Incarnation(1), Now::default(), &mut Vec::new());
         script.0.node_up(NodeId(3), Incarnation(1), Now::default(), &mut Vec::new());
-        goldenscript::run(&mut script, format!("tests/scripts/txn/{name}")).unwrap();
+        goldenscript::run(&mut script, format!("tests/golden/txn/{name}")).unwrap();
     }
 }
 
@@ -396,17 +406,20 @@ fn fail_fast_transaction_waits_only_briefly_for_locks_and_leaders() {
     let mut transactions: Transactions<Lists> =
         Transactions::new(NodeId(1), Incarnation(1), homes, KeyHasher::new(0), 5000);
     // Partition 0 never grants its lock. Partition 1 is replicated, and its leader is unreachable.
-    transactions.keep(PartitionId(1), Strength { copies: 3, survives: Survives::Power });
+    transactions.set_durability_level(
+        PartitionId(1),
+        DurabilityLevel { replicas: 3, survives: Persistence::Power },
+    );
     let (now, mut effects) = (Now::default(), Vec::new());
     for id in 0..2 {
-        let work = work(Mode::Interactive { may_refer: true }, &[PartitionId(id)]);
+        let work = work(Mode::Interactive { allows_follower_reads: true }, &[PartitionId(id)]);
         transactions.begin_fail_fast(ClientId(id.into()), work.clone(), now, &mut effects);
         transactions.begin(ClientId(9), work, now, &mut effects);
     }
     let mut replies_at = |ms| {
         let mut effects = Vec::new();
         transactions.tick(Now { wall: Millis(ms), mono: ms }, &mut effects);
-        effects.iter().map(tell).filter(|line| line.starts_with("client")).collect::<Vec<_>>()
+        effects.iter().map(describe).filter(|line| line.starts_with("client")).collect::<Vec<_>>()
     };
     assert!(replies_at(249).is_empty());
     let refused = ["client 0 Refused(Locked)", "client 1 Refused(NoLeader(PartitionId(1)))"];
@@ -419,14 +432,20 @@ fn a_busy_node_does_not_prolong_the_wait_for_a_missing_leader() {
     let homes = Topology::of_leaders([NodeId(1), NodeId(2)]).view();
     let mut transactions: Transactions<Lists> =
         Transactions::new(NodeId(1), Incarnation(1), homes, KeyHasher::new(0), 5000);
-    transactions.keep(PartitionId(1), Strength { copies: 3, survives: Survives::Power });
+    transactions.set_durability_level(
+        PartitionId(1),
+        DurabilityLevel { replicas: 3, survives: Persistence::Power },
+    );
     let (work, mut effects) = (work(Mode::Write, &[PartitionId(0), PartitionId(1)]), Vec::new());
     transactions.begin(ClientId(1), work, Now::default(), &mut effects);
     let refused_at = (0..60_000).step_by(100).find(|ms| {
         let now = Now { wall: Millis(*ms), mono: *ms };
         transactions.node_busy(now);
         transactions.tick(now, &mut effects);
-        effects.iter().map(tell).any(|line| line == "client 1 Refused(NoLeader(PartitionId(1)))")
+        effects
+            .iter()
+            .map(describe)
+            .any(|line| line == "client 1 Refused(NoLeader(PartitionId(1)))")
     });
     assert_eq!(refused_at, Some(5000));
 }

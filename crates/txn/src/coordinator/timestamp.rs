@@ -15,18 +15,19 @@
 //! that expiry, like a read within its uncertainty interval in CockroachDB.
 
 use super::{Grant, Phase, Transactions, TxnEffect};
-use crate::protocol::{Lock, Mode, ToPartition, Work};
+use crate::protocol::{Lock, Mode, ToPartition, TxnRequest};
 use quorate_base::ids::{Millis, Now, PartitionId, TxnId};
-use quorate_batch::machine::Machine;
+use quorate_batch::machine::StateMachine;
 use std::collections::BTreeMap;
 
 /// Partitions whose clocks differ by at most this many milliseconds share a timestamp.
 pub const SKEW_MAX_MS: u64 = 50;
 
-/// A round that takes longer says too little about the clocks, or has outdated timestamps.
+/// The maximum duration of a usable round, in ms. A slower round measures the clocks too
+/// imprecisely, or yields stale timestamps.
 const ROUND_MAX_MS: u64 = 50;
 
-/// With skewed clocks, the longest wait for a key that is about to expire.
+/// With skewed clocks, the longest wait for a key that is about to expire, in ms.
 const UNCERTAINTY_MS: u64 = 250;
 
 /// The maximum number of repeated rounds before a transaction proceeds with the grants that it has.
@@ -52,7 +53,7 @@ pub(super) struct ClockOffset {
     max: i128,
 }
 
-/// What follows a complete round.
+/// The next step after a complete round.
 enum Next {
     Proceed,
     Pin(Millis),
@@ -73,8 +74,8 @@ impl Round {
 
     /// Stores a grant of this round, in place of the partition's earlier grant.
     pub(super) fn record(&self, grants: &mut Grants, partition: PartitionId, mut grant: Grant) {
-        let offset = |mono: u64| i128::from(grant.stamp.0) - i128::from(mono);
-        grant.offset = ClockOffset { min: offset(grant.heard), max: offset(self.sent) };
+        let offset = |mono: u64| i128::from(grant.timestamp.0) - i128::from(mono);
+        grant.offset = ClockOffset { min: offset(grant.received), max: offset(self.sent) };
         match grants.get(&partition) {
             // A pinned timestamp is not a clock reading.
             Some(earlier) if self.is_pinned => grant.offset = earlier.offset,
@@ -94,8 +95,8 @@ impl Round {
         let near = near_expiry(grants, now);
         if self.repeats < REPEATS_MAX {
             let is_slow = now.mono.saturating_sub(self.sent) > ROUND_MAX_MS;
-            // Gathered values may be large: they are sent again only once.
-            let may_repeat = mode != Mode::Gather || self.repeats == 0;
+            // Fetched values may be large, so they are fetched again at most once.
+            let may_repeat = mode != Mode::ReadModifyWrite || self.repeats == 0;
             if is_slow && may_repeat && (uses_clock || near.is_some()) {
                 return Next::RepeatAfter(0);
             }
@@ -105,12 +106,14 @@ impl Round {
                 return Next::RepeatAfter(left.min(UNCERTAINTY_MS) + 1);
             }
         }
-        // The shares of a write run when they are prepared, with the timestamp.
+        // The parts of a write run at the timestamp when they are prepared, so they need no pinned
+        // read.
         if skew > SKEW_MAX_MS || mode == Mode::Write {
             return Next::Proceed;
         }
-        let reads_ttl =
-            uses_clock && mode == Mode::Read && grants.values().any(|grant| grant.stamp != latest);
+        let reads_ttl = uses_clock
+            && mode == Mode::Read
+            && grants.values().any(|grant| grant.timestamp != latest);
         match reads_ttl || expires_by(grants, latest) {
             true => Next::Pin(latest),
             false => Next::Proceed,
@@ -127,13 +130,13 @@ impl Round {
         if self.is_extension && expires_by(grants, latest) {
             return false;
         }
-        grants.values_mut().for_each(|grant| grant.stamp = latest);
+        grants.values_mut().for_each(|grant| grant.timestamp = latest);
         true
     }
 }
 
 fn latest(grants: &Grants) -> Millis {
-    grants.values().map(|grant| grant.stamp).max().unwrap_or_default()
+    grants.values().map(|grant| grant.timestamp).max().unwrap_or_default()
 }
 
 fn expires_by(grants: &Grants, stamp: Millis) -> bool {
@@ -157,13 +160,13 @@ fn near_expiry(grants: &Grants, now: Now) -> Option<u64> {
     left.min()
 }
 
-/// Returns whether the work has several participants, and sets an expiry or reads a TTL.
-pub(super) fn uses_clock<M: Machine>(work: &Work) -> bool {
-    let batches = work.shares.iter().map(|(_, share)| &share.batch).chain([&work.script]);
-    work.shares.len() > 1 && batches.flat_map(|batch| batch.iter()).any(|op| M::uses_clock(&op))
+/// Returns whether the request has several participants, and sets an expiry or reads a TTL.
+pub(super) fn uses_clock<M: StateMachine>(work: &TxnRequest) -> bool {
+    let batches = work.parts.iter().map(|(_, share)| &share.batch).chain([&work.coordinator_ops]);
+    work.parts.len() > 1 && batches.flat_map(|batch| batch.iter()).any(|op| M::uses_clock(&op))
 }
 
-impl<M: Machine> Transactions<M> {
+impl<M: StateMachine> Transactions<M> {
     /// Starts or schedules another round if the complete one does not determine the timestamp.
     /// Returns whether it did.
     pub(super) fn needs_round(
@@ -174,7 +177,7 @@ impl<M: Machine> Transactions<M> {
     ) -> bool {
         let Some(txn) = self.current(id) else { return false };
         let Phase::Locking { grants, .. } = &txn.phase else { return false };
-        match txn.round.next(grants, txn.work.mode, txn.uses_clock, now) {
+        match txn.round.next(grants, txn.request.mode, txn.uses_clock, now) {
             Next::Proceed => return false,
             Next::Pin(stamp) => self.repeat_round(id, Some(stamp), now, effects),
             Next::RepeatAfter(0) => self.repeat_round(id, None, now, effects),
@@ -197,9 +200,9 @@ impl<M: Machine> Transactions<M> {
         let repeats = txn.round.repeats.saturating_add(1);
         txn.round = Round { is_pinned: pinned.is_some(), repeats, ..Round::new(now) };
         (txn.answers, txn.gathered) = Default::default();
-        for ((partition, share), grant) in txn.work.shares.iter().zip(grants.values()) {
-            let (age, mode, share) = (txn.age, txn.work.mode, share.clone());
-            let lock = Box::new(Lock { txn: id, age, mode, share, done_below, pinned });
+        for ((partition, part), grant) in txn.request.parts.iter().zip(grants.values()) {
+            let (age, mode, part) = (txn.age, txn.request.mode, part.clone());
+            let lock = Box::new(Lock { txn: id, age, mode, part, done_below, pinned });
             waiting.push(*partition);
             effects.push(TxnEffect::Partition(*partition, ToPartition::Extend(lock, grant.term)));
         }

@@ -1,110 +1,115 @@
-//! The commit in one round: an attempt is committed once every voter has logged its prepare.
+//! The one-round commit: an attempt is committed once every voter has logged its prepare.
 //!
-//! No record says so, as in Cornus (Guo et al., VLDB 2022) and Paxos Commit (Gray and Lamport 2006).
-//! The Coordinator only learns the outcome, and the primary can learn it without the Coordinator.
-//! So from the moment at which the voters are asked, the Coordinator aborts on one ground alone: a
-//! voter says that it will never prepare. Where it wants the attempt ended, it polls the voters that
-//! have not answered.
+//! There is no commit record, as in Cornus (Guo et al., VLDB 2022) and Paxos Commit (Gray and
+//! Lamport 2006). The Coordinator only learns the outcome, and the primary can learn it without the
+//! Coordinator.
+//!
+//! After sending the prepares, the Coordinator may therefore abort only if a voter reports that it
+//! will never prepare. To finish an attempt early, the Coordinator polls the voters that have not
+//! responded.
 
 use super::{
-    Awaiting, DECIDE_MAX_MS, Phase, ShareReplies, Transactions, Txn, TxnEffect, VoterPrepares,
-    heard, in_order,
+    Awaiting, DECIDE_MAX_MS, PartReplies, Phase, Transactions, Txn, TxnEffect, VoterPrepares,
+    in_order, received,
 };
-use crate::protocol::{Ended, Mode, ToPartition, Verdict};
+use crate::protocol::{Decision, Mode, ToPartition, TxnResult};
 use quorate_base::ids::{Now, PartitionId, TxnId};
 use quorate_batch::Replies;
-use quorate_batch::machine::{Machine, foretell_all};
+use quorate_batch::machine::{StateMachine, constant_replies};
 use quorate_batch::refusal::Refusal;
 
-/// How often a poll is repeated: sooner than a new leader asks about the intents that it inherits,
-/// for once an intent is applied its replies cannot be worked out again.
-const POLL_AGAIN_MS: u64 = 100;
+/// The interval between polls, in ms. It is shorter than the delay before a new leader resolves
+/// inherited intents, because the replies of an applied intent cannot be recomputed.
+const POLL_INTERVAL_MS: u64 = 100;
 
-/// The same after a wound. No leader is lost then, and each poll has a long vote worked out once more.
-const WOUND_AGAIN_MS: u64 = 1_000;
+/// The interval between polls after a wound, in ms. It is longer because no leader was lost, and
+/// each poll makes a voter recompute a possibly expensive vote.
+const WOUND_POLL_INTERVAL_MS: u64 = 1_000;
 
-/// How long the replies of an attempt are waited for that is known to be committed. A leader that has
-/// handed its office over may be heard later than its successor.
+/// How long to wait for the replies of an attempt that is known to be committed, in ms. After a
+/// leadership transfer, the old leader's message may arrive later than the new leader's.
 const REPLIES_WAIT_MS: u64 = 1_000;
 
-/// The votes of an attempt.
+/// The state of the vote on one attempt.
 #[derive(Debug)]
-pub(super) struct Ballot {
+pub(super) struct VoteState {
     waiting: Awaiting,
-    replies: ShareReplies,
+    replies: PartReplies,
     poll: Option<OpenPoll>,
-    /// The leaders count the votes too.
+    /// Whether the leaders also exchange and count the votes themselves.
     is_direct: bool,
 }
 
-/// Why the Coordinator wants the missing votes now.
+/// The reason why the Coordinator polls for the missing votes.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Urge {
-    /// An older transaction waits.
+pub(super) enum PollReason {
+    /// An older transaction is waiting for this one.
     Wound,
-    /// This participant's leader is lost.
+    /// This participant's leader was lost.
     Lost(PartitionId),
-    /// The client has waited long enough.
+    /// The transaction has timed out, or is a slow group commit.
     Late,
 }
 
-/// Times are by the Coordinator's patience.
+/// A poll in progress. Times are on the Coordinator's timeout clock.
 #[derive(Debug)]
 struct OpenPoll {
-    urge: Urge,
+    reason: PollReason,
     asked: u64,
-    /// Voters to which the prepare may still be on its way.
+    /// The voters to which the prepare may still be in flight.
     unreached: Awaiting,
-    /// When the outcome is called unknown.
+    /// The time at which the outcome is reported as unknown.
     until: u64,
 }
 
-impl Ballot {
-    /// Asks the voters to prepare.
+impl VoteState {
+    /// Sends the prepares to the voters and opens the vote.
     pub(super) fn open(
         prepares: VoterPrepares,
-        replies: ShareReplies,
+        replies: PartReplies,
         effects: &mut Vec<TxnEffect>,
-    ) -> Ballot {
+    ) -> VoteState {
         let waiting = prepares.iter().map(|(id, _)| *id).collect();
         let is_direct = prepares.iter().all(|(_, prepare)| prepare.is_direct);
         for (id, prepare) in prepares {
             effects.push(TxnEffect::Partition(id, ToPartition::Prepare(prepare)));
         }
-        Ballot { waiting, replies, poll: None, is_direct }
+        VoteState { waiting, replies, poll: None, is_direct }
     }
 
-    fn poll(&mut self, txn: TxnId, urge: Urge, waited: u64, effects: &mut Vec<TxnEffect>) {
+    fn poll(&mut self, txn: TxnId, reason: PollReason, waited: u64, effects: &mut Vec<TxnEffect>) {
         let (unreached, until) = (self.waiting.clone(), waited + DECIDE_MAX_MS);
-        let poll = self.poll.get_or_insert(OpenPoll { urge, asked: waited, unreached, until });
-        (poll.urge, poll.asked) = (urge, waited);
+        let poll = self.poll.get_or_insert(OpenPoll { reason, asked: waited, unreached, until });
+        (poll.reason, poll.asked) = (reason, waited);
         for id in &self.waiting {
-            effects.push(TxnEffect::Partition(*id, ToPartition::Poll { txn, asker: None }));
+            effects.push(TxnEffect::Partition(*id, ToPartition::Poll { txn, requester: None }));
         }
     }
 }
 
-impl<M: Machine> Transactions<M> {
-    /// Whether a participant is a voter: it has a log, and as many copies as the primary. The outcome
-    /// can then be learnt whenever the strongest tables can be reached. A partition without a log
-    /// votes if it is the only one and cannot be lost without its Coordinator.
-    pub(super) fn votes(&self, txn: &Txn, primary: PartitionId, id: PartitionId) -> bool {
-        let strength = self.strength(id);
+impl<M: StateMachine> Transactions<M> {
+    /// Returns whether a participant is a voter: it has a log and as many replicas as the primary.
+    /// The outcome can then be determined whenever the most durable tables are available.
+    ///
+    /// A partition without a log votes only if it is the sole participant and is led by this node,
+    /// so that it cannot fail independently of the Coordinator.
+    pub(super) fn is_voter(&self, txn: &Txn, primary: PartitionId, id: PartitionId) -> bool {
+        let strength = self.durability_level(id);
         match strength.is_logged() {
             _ if txn.may_veto => false,
-            true => strength.copies == self.strength(primary).copies,
-            false => txn.work.shares.len() == 1 && self.leader(id) == Some(self.node),
+            true => strength.replicas == self.durability_level(primary).replicas,
+            false => txn.request.parts.len() == 1 && self.leader(id) == Some(self.node),
         }
     }
 
-    fn ballot(&mut self, id: TxnId) -> Option<&mut Ballot> {
+    fn vote_state(&mut self, id: TxnId) -> Option<&mut VoteState> {
         match &mut self.current(id)?.phase {
             Phase::Voting(ballot) => Some(ballot),
             _ => None,
         }
     }
 
-    /// A voter has prepared. With the last one the attempt is known to be committed.
+    /// Records a vote in favour. With the last vote, the attempt is known to be committed.
     pub(super) fn count_vote(
         &mut self,
         id: TxnId,
@@ -114,58 +119,64 @@ impl<M: Machine> Transactions<M> {
     ) {
         let Some(txn) = self.current(id) else { return };
         let Phase::Voting(ballot) = &mut txn.phase else { return };
-        if !heard(&mut ballot.waiting, partition) {
+        if !received(&mut ballot.waiting, partition) {
             return;
         }
-        if txn.work.mode == Mode::Write {
+        if txn.request.mode == Mode::Write {
             ballot.replies.push((partition, replies));
         }
         if !ballot.waiting.is_empty() {
             return;
         }
         let replies = in_order(&mut ballot.replies);
-        // A sole participant has committed as it voted. Where votes were missed here, the leaders may
-        // miss them too.
-        let is_known = txn.work.shares.len() == 1 || ballot.is_direct && ballot.poll.is_none();
+        // A sole participant committed when it voted, and direct voters learn the outcome from each
+        // other. But if the Coordinator had to poll, the leaders may be missing votes too.
+        let is_known = txn.request.parts.len() == 1 || ballot.is_direct && ballot.poll.is_none();
         if !is_known {
-            txn.tell(Verdict::Commit, effects);
+            txn.broadcast_decision(Decision::Commit, effects);
         }
         self.done(id, replies, effects);
     }
 
-    /// A voter will never prepare, so the attempt is aborted. What follows depends on the `cause`, or
-    /// else on why the voters were polled.
+    /// Aborts the attempt because a voter will never prepare. Whether and when it is retried
+    /// depends on `cause`, which defaults to the reason for the poll.
     pub(super) fn on_refused(
         &mut self,
         id: TxnId,
-        cause: Option<Urge>,
+        cause: Option<PollReason>,
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
-        let Some(ballot) = self.ballot(id) else { return };
-        let cause = cause.or(ballot.poll.as_ref().map(|poll| poll.urge));
-        let waited = self.patience.look(now.mono);
+        let Some(ballot) = self.vote_state(id) else { return };
+        let cause = cause.or(ballot.poll.as_ref().map(|poll| poll.reason));
+        let waited = self.timeout_clock.advance(now.mono);
         let Some(txn) = self.active.get(&id.sequence) else { return };
-        if let Some(refusal) = self.hopeless(&txn.work) {
+        if let Some(refusal) = self.fail_fast_reason(&txn.request) {
             return self.refuse(id.sequence, refusal, effects);
         }
         match cause {
-            Some(Urge::Lost(partition)) => {
+            Some(PollReason::Lost(partition)) => {
                 self.abort(id.sequence, effects);
                 self.pause(id.sequence, partition, now);
             }
-            _ if txn.until <= waited => self.refuse(id.sequence, Refusal::Locked, effects),
-            Some(Urge::Wound) => {
+            _ if txn.deadline <= waited => self.refuse(id.sequence, Refusal::Locked, effects),
+            Some(PollReason::Wound) => {
                 self.counts.wounds += 1;
                 self.abort(id.sequence, effects);
                 self.attempt(id.sequence, now, effects);
             }
-            Some(Urge::Late) | None => self.fail(id, now, effects),
+            Some(PollReason::Late) | None => self.fail(id, now, effects),
         }
     }
 
-    /// A participant has not prepared, because its replies have to be measured before the commit.
-    pub(super) fn on_lengthy(&mut self, id: TxnId, now: Now, effects: &mut Vec<TxnEffect>) {
+    /// Retries with a commit by decision, because a participant must measure its replies before the
+    /// commit and did not prepare.
+    pub(super) fn retry_with_decision(
+        &mut self,
+        id: TxnId,
+        now: Now,
+        effects: &mut Vec<TxnEffect>,
+    ) {
         let Some(txn) = self.current(id) else { return };
         if matches!(txn.phase, Phase::Preparing { .. } | Phase::Voting(_)) {
             txn.may_veto = true;
@@ -173,16 +184,19 @@ impl<M: Machine> Transactions<M> {
         }
     }
 
-    /// A polled voter has committed already. The votes that are missing matter for their replies only.
+    /// Handles a polled voter's report that the attempt has committed. The missing votes are now
+    /// needed only for their replies.
     pub(super) fn on_committed(&mut self, id: TxnId, now: Now, effects: &mut Vec<TxnEffect>) {
-        let waited = self.patience.look(now.mono);
-        let Some(Txn { phase: Phase::Voting(ballot), work, .. }) = self.current(id) else { return };
+        let waited = self.timeout_clock.advance(now.mono);
+        let Some(Txn { phase: Phase::Voting(ballot), request, .. }) = self.current(id) else {
+            return;
+        };
         if let Some(poll) = &mut ballot.poll {
             poll.unreached.clear();
             poll.until = poll.until.min(waited + REPLIES_WAIT_MS);
         }
-        let known = work.shares.iter().filter_map(|(partition, share)| match work.mode {
-            Mode::Write => Some((*partition, foretell_all::<M>(share.batch.iter())?)),
+        let known = request.parts.iter().filter_map(|(partition, share)| match request.mode {
+            Mode::Write => Some((*partition, constant_replies::<M>(share.batch.iter())?)),
             _ => Some((*partition, Replies::default())),
         });
         for (partition, replies) in known.collect::<Vec<_>>() {
@@ -191,32 +205,40 @@ impl<M: Machine> Transactions<M> {
     }
 
     pub(super) fn on_pending(&mut self, id: TxnId, partition: PartitionId) {
-        if let Some(Ballot { poll: Some(poll), .. }) = self.ballot(id) {
-            heard(&mut poll.unreached, partition);
+        if let Some(VoteState { poll: Some(poll), .. }) = self.vote_state(id) {
+            received(&mut poll.unreached, partition);
         }
     }
 
-    /// Has the voters that have not answered do so now.
-    pub(super) fn urge(&mut self, id: TxnId, urge: Urge, now: Now, effects: &mut Vec<TxnEffect>) {
-        let waited = self.patience.look(now.mono);
-        let Some(ballot) = self.ballot(id) else { return };
-        // Many requests may wound one attempt. Only another leader is a reason to ask again at once.
-        if ballot.poll.is_none() || matches!(urge, Urge::Lost(_)) {
+    /// Polls the voters that have not responded.
+    pub(super) fn poll_voters(
+        &mut self,
+        id: TxnId,
+        urge: PollReason,
+        now: Now,
+        effects: &mut Vec<TxnEffect>,
+    ) {
+        let waited = self.timeout_clock.advance(now.mono);
+        let Some(ballot) = self.vote_state(id) else { return };
+        // Many requests may wound the same attempt. Only a leader change justifies polling again at
+        // once.
+        if ballot.poll.is_none() || matches!(urge, PollReason::Lost(_)) {
             ballot.poll(id, urge, waited, effects);
         }
     }
 
-    /// Polls voters that are late, and gives up on those that do not answer.
+    /// Polls late voters, and reports an unknown outcome if they do not respond in time.
     ///
-    /// A read after an unknown outcome is conclusive only if no prepare is logged after it. A node
-    /// turns away the prepares of a node that it is out of touch with. So time counts while each
-    /// missing voter is out of touch, or has received a poll, which travels behind the prepare.
-    pub(super) fn tend_ballot(&mut self, id: TxnId, waited: u64, effects: &mut Vec<TxnEffect>) {
+    /// A read after an unknown outcome is conclusive only if no prepare can be logged later. The
+    /// timeout therefore runs only while every missing voter is out of contact or has received a
+    /// poll. A node rejects prepares from a node with which it has lost contact, and a poll arrives
+    /// after the prepare.
+    pub(super) fn tick_voting(&mut self, id: TxnId, waited: u64, effects: &mut Vec<TxnEffect>) {
         let Some(txn) = self.active.get_mut(&id.sequence) else { return };
         let Phase::Voting(ballot) = &mut txn.phase else { return };
         let Some(poll) = &mut ballot.poll else {
-            if txn.until <= waited {
-                ballot.poll(id, Urge::Late, waited, effects);
+            if txn.deadline <= waited {
+                ballot.poll(id, PollReason::Late, waited, effects);
             }
             return;
         };
@@ -227,13 +249,16 @@ impl<M: Machine> Transactions<M> {
         if poll.unreached.iter().any(may_arrive) {
             poll.until = waited + DECIDE_MAX_MS;
         }
-        let again_ms =
-            if matches!(poll.urge, Urge::Wound) { WOUND_AGAIN_MS } else { POLL_AGAIN_MS };
+        let again_ms = if matches!(poll.reason, PollReason::Wound) {
+            WOUND_POLL_INTERVAL_MS
+        } else {
+            POLL_INTERVAL_MS
+        };
         if poll.until <= waited {
             let missing = ballot.waiting.first().copied().unwrap_or(txn.primary);
-            self.answer(id.sequence, Ended::Unknown(Refusal::Unknown(missing)), effects);
+            self.finish(id.sequence, TxnResult::Unknown(Refusal::Unknown(missing)), effects);
         } else if poll.asked + again_ms <= waited {
-            let urge = poll.urge;
+            let urge = poll.reason;
             ballot.poll(id, urge, waited, effects);
         }
     }

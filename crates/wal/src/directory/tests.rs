@@ -1,4 +1,4 @@
-//! Which node may open a directory, and what it remembers.
+//! Tests of the data directory's ownership checks and persisted state.
 
 use super::*;
 use crate::faulty::FaultyDisk;
@@ -22,7 +22,7 @@ fn refusal<D: Disk>(outcome: Result<Directory<D>>) -> String {
 }
 
 #[test]
-fn what_it_is_told_it_remembers() {
+fn state_survives_power_loss() {
     let disk = FaultyDisk::new(1);
     let mut directory = open(&disk).expect("a new directory");
     assert!(directory.is_new() && !directory.is_formed());
@@ -35,7 +35,7 @@ fn what_it_is_told_it_remembers() {
     disk.cut_power();
     let mut directory = open(&disk).expect("the directory");
     assert!(!directory.is_new() && directory.is_ready() && directory.is_formed());
-    assert_eq!(directory.begin_anew(1_700_000_000, 9).expect("anew"), 1_700_000_000);
+    assert_eq!(directory.reset_replicas(1_700_000_000, 9).expect("anew"), 1_700_000_000);
     directory.mark_running("boot-2", Millis(5), []).expect("marked");
     directory.mark_clean().expect("marked");
     drop(directory);
@@ -57,14 +57,14 @@ fn what_it_is_told_it_remembers() {
 }
 
 #[test]
-fn the_note_of_the_last_sync_is_missed_once_it_was_there() {
+fn missing_sync_marker_is_rejected_once_recorded() {
     let disk = FaultyDisk::new(7);
     let mut directory = open(&disk).expect("a new directory");
     let note = directory.synced_file();
     directory.mark_running("boot-1", Millis(5), []).expect("marked");
     drop(directory);
 
-    // There was none: an earlier version made the directory.
+    // The sync marker is not required yet, as in a directory from an earlier version.
     let mut directory = open(&disk).expect("the directory");
     disk.create(&note).expect("a note");
     directory.mark_running("boot-1", Millis(5), []).expect("marked");
@@ -78,33 +78,42 @@ fn the_note_of_the_last_sync_is_missed_once_it_was_there() {
 }
 
 #[test]
-fn what_was_not_synced_is_suspect_once_the_machine_went_down() {
+fn unsynced_partitions_are_unverified_after_machine_crash() {
     let disk = FaultyDisk::new(1);
     let unsynced = [PartitionId(4), PartitionId(9)];
     let run = |boot: &str, then: &dyn Fn(&mut Directory<FaultyDisk>) -> Result<()>| {
         let mut directory = open(&disk).expect("the directory");
         directory.mark_running(boot, Millis(5), unsynced).expect("marked");
-        let suspects: Vec<u16> = directory.suspects().iter().map(|id| id.0).collect();
+        let suspects: Vec<u16> = directory.unverified().iter().map(|id| id.0).collect();
         then(&mut directory).expect("changed");
         (suspects, unsynced.map(|id| directory.replica_of(id)))
     };
     let nothing = |_: &mut Directory<FaultyDisk>| Ok(());
     run("boot-1", &nothing);
-    // Before the cluster was formed nothing was said.
+    // Nothing is acknowledged before the cluster forms.
     assert_eq!(run("boot-2", &Directory::mark_formed).0, Vec::<u16>::new());
-    // The process alone died.
+    // Only the process crashed: the boot id is unchanged.
     assert_eq!(run("boot-2", &Directory::mark_clean).0, Vec::<u16>::new());
-    // It had stopped before.
+    // The node stopped cleanly before the reboot.
     assert_eq!(run("boot-3", &nothing).0, Vec::<u16>::new());
     assert_eq!(run("boot-4", &nothing).0, [4, 9]);
-    // It was not settled.
+    // The partitions stay unverified until they are resolved.
     let [replaced, trusted] = unsynced.map(|id| [id]);
-    assert_eq!(run("boot-4", &|one| one.settle(&replaced, &[], 100)), (vec![4, 9], [100, 1]));
-    assert_eq!(run("boot-4", &|one| one.settle(&[], &trusted, 100)), (vec![9], [100, 1]));
-    // A clock that stands still gives no number twice.
-    assert_eq!(run("boot-4", &|one| one.settle(&replaced, &[], 100)), (vec![], [101, 1]));
-    // All is lost: the next number is later than any that was given.
-    let anew = |one: &mut Directory<FaultyDisk>| one.begin_anew(50, 0).map(drop);
+    assert_eq!(
+        run("boot-4", &|one| one.resolve_unverified(&replaced, &[], 100)),
+        (vec![4, 9], [100, 1])
+    );
+    assert_eq!(
+        run("boot-4", &|one| one.resolve_unverified(&[], &trusted, 100)),
+        (vec![9], [100, 1])
+    );
+    // A stopped clock does not produce the same generation twice.
+    assert_eq!(
+        run("boot-4", &|one| one.resolve_unverified(&replaced, &[], 100)),
+        (vec![], [101, 1])
+    );
+    // After losing all data, the new generation exceeds every earlier one.
+    let anew = |one: &mut Directory<FaultyDisk>| one.reset_replicas(50, 0).map(drop);
     assert_eq!(run("boot-5", &anew), (vec![4, 9], [102, 102]));
     assert_eq!(run("boot-5", &nothing), (vec![], [102, 102]));
 }
@@ -115,25 +124,25 @@ fn all_partitions_of_the_largest_cluster_are_remembered() {
     let all: Vec<PartitionId> = (0..u16::MAX).map(PartitionId).collect();
     let mut directory = open(&disk).expect("a new directory");
     directory.mark_formed().expect("marked");
-    directory.settle(&all, &[], u64::from(u32::MAX)).expect("settled");
+    directory.resolve_unverified(&all, &[], u64::from(u32::MAX)).expect("settled");
     directory.mark_running("boot-1", Millis(5), []).expect("marked");
     directory.mark_running("boot-2", Millis(5), all.iter().copied()).expect("marked");
     drop(directory);
     let directory = open(&disk).expect("the directory");
-    assert_eq!(directory.suspects().len(), all.len());
+    assert_eq!(directory.unverified().len(), all.len());
     assert!(all.iter().all(|id| directory.replica_of(*id) == SECOND_MAX as u32));
 }
 
 #[test]
-fn a_clock_of_the_far_future_leaves_names_for_later() {
-    let once = later(1, u64::MAX);
+fn far_future_clock_does_not_exhaust_generations() {
+    let once = next_generation(1, u64::MAX);
     assert!(once < u32::MAX / 4 * 3);
-    assert_eq!(later(once, u64::MAX), once + 1);
-    assert_eq!(later(once + 1, 1_700_000_000), once + 2);
+    assert_eq!(next_generation(once, u64::MAX), once + 1);
+    assert_eq!(next_generation(once + 1, 1_700_000_000), once + 2);
 }
 
 #[test]
-fn anothers_directory_is_refused() {
+fn directory_of_another_node_is_rejected() {
     let disk = FaultyDisk::new(1);
     drop(open(&disk).expect("a directory"));
     for other in [owner("shop", 3), owner("stall", 2)] {
@@ -207,12 +216,12 @@ fn a_damaged_identity_is_refused() {
 }
 
 #[test]
-fn a_power_cut_at_any_step_leaves_the_old_or_the_new() {
+fn power_loss_leaves_old_or_new_identity() {
     for seed in 0..20 {
         for steps in 0..20 {
             let disk = FaultyDisk::new(seed);
             drop(open(&disk).expect("a directory"));
-            disk.fuse(steps);
+            disk.fail_after(steps);
             let marked = open(&disk).and_then(|mut directory| {
                 directory.mark_running("boot-1", Millis(5), [PartitionId(1)])?;
                 directory.mark_formed()
@@ -223,7 +232,7 @@ fn a_power_cut_at_any_step_leaves_the_old_or_the_new() {
         }
         for steps in 0..8 {
             let disk = FaultyDisk::new(seed);
-            disk.fuse(steps);
+            disk.fail_after(steps);
             let made = open(&disk).is_ok();
             disk.cut_power();
             let directory = open(&disk).expect("none, or a whole one");
@@ -233,7 +242,7 @@ fn a_power_cut_at_any_step_leaves_the_old_or_the_new() {
 }
 
 #[test]
-fn an_identity_of_an_earlier_format_is_refused_in_words() {
+fn old_format_is_rejected_with_instructions() {
     let disk = FaultyDisk::new(1);
     drop(open(&disk).expect("a directory"));
     for format in ["1", "2"] {
@@ -251,7 +260,7 @@ fn an_identity_of_an_earlier_format_is_refused_in_words() {
 }
 
 #[test]
-fn a_placement_is_kept_whatever_a_new_one_would_be() {
+fn stored_placement_overrides_new_placement() {
     let disk = FaultyDisk::new(1);
     let opened = |placement: &str| {
         let layout = [("partitions", "2".to_owned()), (PLACEMENT, placement.to_owned())];
@@ -267,7 +276,7 @@ fn a_placement_is_kept_whatever_a_new_one_would_be() {
 }
 
 #[test]
-fn lives_and_generations_are_later_than_any_before_whatever_the_clock_says() {
+fn incarnations_and_generations_increase_despite_clock() {
     let disk = FaultyDisk::new(1);
     let life = |clock| {
         let mut directory = open(&disk).expect("the directory");
@@ -275,45 +284,51 @@ fn lives_and_generations_are_later_than_any_before_whatever_the_clock_says() {
     };
     assert_eq!([1_000, 2_000, 1_500, 0, 3_000].map(life), [1_000, 2_000, 2_001, 2_002, 3_000]);
     let mut directory = open(&disk).expect("the directory");
-    // Others remember what a lost directory had.
-    assert_eq!(directory.begin_anew(100, 7_000).expect("anew"), 7_001);
-    assert_eq!(directory.begin_anew(100, 0).expect("anew"), 7_002);
-    assert_eq!(directory.begin_anew(8_000, 0).expect("anew"), 8_000);
+    // Other nodes supply the generation that the lost directory had.
+    assert_eq!(directory.reset_replicas(100, 7_000).expect("anew"), 7_001);
+    assert_eq!(directory.reset_replicas(100, 0).expect("anew"), 7_002);
+    assert_eq!(directory.reset_replicas(8_000, 0).expect("anew"), 8_000);
 }
 
 #[test]
-fn a_lost_directory_learns_of_its_lives_and_an_earlier_copy_is_refused() {
+fn new_directory_bumps_incarnation_and_old_copy_is_rejected() {
     let disk = FaultyDisk::new(1);
-    let seen = |life, generation| LastSeen { life: Incarnation(life), generation };
+    let seen = |life, generation| LastSeen { incarnation: Incarnation(life), generation };
     let mut directory = open(&disk).expect("a new directory");
     directory.mark_running("boot-1", Millis(10), []).expect("marked");
-    assert_eq!(directory.last_life(), None);
-    assert_eq!(directory.outlived(NodeId(1), seen(500, 3)).expect("raised"), Incarnation(501));
+    assert_eq!(directory.last_incarnation(), None);
+    assert_eq!(
+        directory.bump_incarnation(NodeId(1), seen(500, 3)).expect("raised"),
+        Incarnation(501)
+    );
     directory.mark_seen(NodeId(1), seen(40, 1)).expect("noted");
     directory.mark_seen(NodeId(1), seen(30, 2)).expect("noted");
-    assert_eq!(directory.begin_anew(1, 3).expect("anew"), 4);
-    // Not all others had been asked.
-    assert_eq!(directory.outlived(NodeId(3), seen(100, 8)).expect("raised"), Incarnation(502));
+    assert_eq!(directory.reset_replicas(1, 3).expect("anew"), 4);
+    // A node that had not been consulted reports a higher generation.
+    assert_eq!(
+        directory.bump_incarnation(NodeId(3), seen(100, 8)).expect("raised"),
+        Incarnation(502)
+    );
     assert_eq!(directory.replica_of(PartitionId(0)), 9);
     drop(directory);
 
     let mut directory = open(&disk).expect("the directory");
     assert_eq!(directory.last_seen(NodeId(1)), seen(40, 2));
     assert_eq!(directory.last_seen(NodeId(3)), seen(0, 0));
-    assert_eq!(directory.last_life(), Some(Incarnation(502)));
+    assert_eq!(directory.last_incarnation(), Some(Incarnation(502)));
     assert_eq!(directory.mark_running("boot-1", Millis(10), []).expect("life"), Incarnation(503));
-    let refused = directory.outlived(NodeId(1), seen(600, 9)).expect_err("an earlier copy");
+    let refused = directory.bump_incarnation(NodeId(1), seen(600, 9)).expect_err("an earlier copy");
     let text = refused.to_string();
     assert!(text.contains("is older than what node 1 has seen") && text.contains("600"), "{text}");
 }
 
 #[test]
-fn another_layout_is_refused_by_name() {
+fn layout_mismatch_names_the_changed_field() {
     let disk = FaultyDisk::new(1);
     let open_as = |layout: &[(&'static str, String)]| {
         Directory::open(disk.clone(), Path::new(DIR), owner("shop", 2), layout)
     };
-    // Nothing is kept as long as no table is on disk.
+    // No layout is stored while no table is persistent.
     let mut directory = open_as(&[]).expect("a new directory");
     directory.mark_running("boot-1", Millis(5), []).expect("marked");
     drop(directory);
@@ -330,7 +345,7 @@ fn another_layout_is_refused_by_name() {
     let text = refusal(open_as(&more));
     assert!(text.contains("nodes was 1 2 3") && text.contains("says 1 2 3 4 5"), "{text}");
     assert!(refusal(open_as(&[])).contains("says nothing"));
-    let of = |classes: &str, tables: &str| told_moved("classes", classes, tables);
+    let of = |classes: &str, tables: &str| describe_layout_change("classes", classes, tables);
     assert_eq!(
         of("strong,3,disk strong,1,memory", "strong,2,disk"),
         "in how many ways tables are kept (mode, replicas, durability) was 2 (strong with replicas: 3 \
@@ -338,21 +353,21 @@ fn another_layout_is_refused_by_name() {
          the configuration says 1 (strong with replicas: 2 and a log (sync or interval))"
     );
     assert_eq!(
-        told_moved("tables", "0 1 0", "0 0 0"),
+        describe_layout_change("tables", "0 1 0", "0 0 0"),
         "which tables are kept alike was 0 2 | 1 when it was made, and the configuration says 0 1 2"
     );
     drop(open_as(&layout("12")).expect("and left as it was"));
 }
 
 #[test]
-fn a_boot_that_cannot_be_told_is_another_one() {
+fn unknown_boot_id_counts_as_reboot() {
     let disk = FaultyDisk::new(1);
     let suspects = |boot: &str, clean: bool| {
         let mut directory = open(&disk).expect("the directory");
         directory.mark_formed().expect("marked");
         directory.mark_running(boot, Millis(5), [PartitionId(4)]).expect("marked");
-        let suspects = directory.suspects().len();
-        directory.settle(&[], &[PartitionId(4)], 1).expect("settled");
+        let suspects = directory.unverified().len();
+        directory.resolve_unverified(&[], &[PartitionId(4)], 1).expect("settled");
         if clean {
             directory.mark_clean().expect("marked");
         }

@@ -1,4 +1,4 @@
-//! The log at work: one idle group, a full disk, a failed sync, entries read back.
+//! Tests of a running log: garbage collection, a full disk, failed syncs and reading entries.
 
 use super::*;
 use crate::faulty::FaultyDisk;
@@ -32,12 +32,12 @@ fn entry(group: PartitionId, index: u64, payload: &[u8]) -> Records {
     records
 }
 
-/// Drops what can be dropped, and says how many segments that were.
+/// Collects until no progress is made, and returns the number of dropped segments.
 fn collect_all(log: &mut SegmentLog<FaultyDisk>, disk: &FaultyDisk) -> usize {
     let mut dropped = 0;
     loop {
         let collected = log.collect().expect("collected");
-        if let Some(left) = &collected.left {
+        if let Some(left) = &collected.file_to_remove {
             remove_dropped(disk, left).expect("removed");
         }
         if !collected.dropped && collected.copied == 0 {
@@ -47,14 +47,14 @@ fn collect_all(log: &mut SegmentLog<FaultyDisk>, disk: &FaultyDisk) -> usize {
     }
 }
 
-/// What came back of a group: `(covered, entries)`.
+/// Returns a recovered group's covered index and entry indexes.
 fn group(recovered: &Recovered, group: PartitionId) -> (u64, Vec<u64>) {
     let log = recovered.groups.get(&group).cloned().unwrap_or_default();
     (log.covered, log.entries.iter().map(|(index, _)| *index).collect())
 }
 
 #[test]
-fn a_log_on_the_machines_own_disk_comes_back() {
+fn log_recovers_on_the_real_disk() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("log");
     let options = Options::new(owner());
@@ -79,7 +79,7 @@ fn a_log_on_the_machines_own_disk_comes_back() {
 }
 
 #[test]
-fn past_the_page_cache_the_same_bytes_are_written() {
+fn direct_and_cached_writes_produce_identical_files() {
     let dir = tempfile::tempdir().expect("a directory");
     let written = [true, false].map(|direct| {
         let path = dir.path().join(direct.to_string());
@@ -92,7 +92,7 @@ fn past_the_page_cache_the_same_bytes_are_written() {
             if index % 7 == 0 {
                 log.sync().expect("synced");
             }
-            // Read while it is written to: what went past the cache is seen through it.
+            // Reads through the page cache must see direct writes.
             let read = log.read_entries(BUSY, index, index + 1, 1).expect("read");
             assert_eq!(read, [(index, Bytes::from(payload))]);
         }
@@ -106,12 +106,12 @@ fn past_the_page_cache_the_same_bytes_are_written() {
 }
 
 #[test]
-fn a_disk_that_takes_no_such_blocks_is_written_to_through_the_cache() {
+fn rejected_direct_io_falls_back_to_page_cache() {
     let disk = FaultyDisk::new(1);
     let (mut log, _) = open(&disk).expect("a log");
     assert!(log.direct.is_some(), "it has a way");
     log.write(&entry(BUSY, 1, b"past the cache")).expect("written");
-    disk.refuse_blocks();
+    disk.reject_direct_io();
     for index in 2..=20 {
         log.write(&entry(BUSY, index, &[7; 3000])).expect("written");
         assert!(index > 2 || log.direct.is_none(), "not tried for each write");
@@ -141,7 +141,7 @@ fn one_idle_group_pins_nothing() {
             covered.covered(BUSY, index - 10);
             log.write(&covered).expect("written");
             log.sync().expect("synced");
-            // What an earlier use of a file left behind is neither read nor taken for a torn batch.
+            // Stale data in a recycled file is neither replayed nor mistaken for a torn batch.
             let (_, recovered) = open(&disk.copy(index)).expect("a log");
             assert_eq!(recovered.torn, None, "after {index} entries");
             dropped += collect_all(&mut log, &disk);
@@ -150,7 +150,7 @@ fn one_idle_group_pins_nothing() {
     let usage = log.usage();
     assert!(dropped > 20, "{dropped} segments were dropped");
     assert!(usage.written <= 4 * options().segment_bytes, "{usage:?}");
-    // Little is copied where much is dropped, and files are used again.
+    // Little data is copied relative to the amount written, and files are reused.
     assert!(usage.copied * 10 < usage.appended, "{usage:?}");
     assert!(usage.preallocated * 3 < usage.appended, "{usage:?}");
 
@@ -161,13 +161,13 @@ fn one_idle_group_pins_nothing() {
     assert_eq!(group(&recovered, BUSY), (1_990, (1_991..=2_000).collect()));
     let read = log.read_entries(IDLE, 3, 6, usize::MAX).expect("read");
     assert_eq!(read, recovered.groups[&IDLE].entries);
-    // The new segment is made of a dropped one, and nothing has been written to it.
+    // The new segment is a recycled file with no batches yet.
     let (_, again) = open(&disk).expect("a log");
     assert_eq!((again.torn, again.groups), (None, recovered.groups));
 }
 
 #[test]
-fn a_group_that_needs_much_of_an_old_segment_is_named() {
+fn collect_reports_group_pinning_the_oldest_segment() {
     let disk = FaultyDisk::new(1);
     let (mut log, _) = open(&disk).expect("a log");
     log.write(&entry(IDLE, 1, b"small")).expect("written");
@@ -176,7 +176,7 @@ fn a_group_that_needs_much_of_an_old_segment_is_named() {
     }
     let collected = log.collect().expect("collected");
     assert!(!collected.dropped);
-    let names: Vec<PartitionId> = collected.held_by.iter().map(|(group, _)| *group).collect();
+    let names: Vec<PartitionId> = collected.pinned_by.iter().map(|(group, _)| *group).collect();
     assert_eq!(names, [BUSY], "what the other needs is copied");
 
     let mut covered = Records::default();
@@ -184,7 +184,7 @@ fn a_group_that_needs_much_of_an_old_segment_is_named() {
     log.write(&covered).expect("written");
     let collected = log.collect().expect("collected");
     assert!(collected.dropped && collected.copied == 1, "{collected:?}");
-    assert_eq!(collected.held_by, []);
+    assert_eq!(collected.pinned_by, []);
 }
 
 #[test]
@@ -207,11 +207,11 @@ fn a_group_that_makes_no_snapshot_does_not_keep_the_log_growing() {
 }
 
 #[test]
-fn a_short_log_of_a_large_group_is_copied_in_steps_once_the_log_is_long() {
+fn group_with_large_snapshot_is_copied_in_steps() {
     let disk = FaultyDisk::new(1);
     let (mut log, _) = open(&disk).expect("a log");
     log.options.long_bytes = 0;
-    log.note_snapshot(IDLE, 50_000);
+    log.set_snapshot_size(IDLE, 50_000);
     for index in 1..=40 {
         log.write(&entry(IDLE, index, &[index as u8; 200])).expect("written");
     }
@@ -224,7 +224,7 @@ fn a_short_log_of_a_large_group_is_copied_in_steps_once_the_log_is_long() {
         log.write(&records).expect("written");
         let is_long = log.is_long();
         let collected = log.collect().expect("collected");
-        assert!(collected.held_by.is_empty() && collected.copied <= 5, "{collected:?}");
+        assert!(collected.pinned_by.is_empty() && collected.copied <= 5, "{collected:?}");
         if collected.copied > 0 && !collected.dropped {
             assert!(is_long);
             steps += 1;
@@ -239,17 +239,17 @@ fn a_short_log_of_a_large_group_is_copied_in_steps_once_the_log_is_long() {
 }
 
 #[test]
-fn segments_that_are_set_free_together_are_all_used_again() {
+fn segments_freed_together_are_all_recycled() {
     let disk = FaultyDisk::new(1);
     let (mut log, _) = open(&disk).expect("a log");
-    log.note_snapshot(BUSY, 200_000);
+    log.set_snapshot_size(BUSY, 200_000);
     for index in 1..=2_000 {
         let mut records = entry(BUSY, index, &[7; 1_000]);
         if index % 200 == 0 {
             records.covered(BUSY, index);
         }
         log.write(&records).expect("written");
-        if !log.may_put_off_collecting() {
+        if !log.may_defer_collection() {
             log.collect().expect("collected");
         }
     }
@@ -258,7 +258,7 @@ fn segments_that_are_set_free_together_are_all_used_again() {
 }
 
 #[test]
-fn entries_can_be_read_until_their_segment_goes() {
+fn entries_are_readable_until_their_segment_is_dropped() {
     let disk = FaultyDisk::new(1);
     let (mut log, _) = open(&disk).expect("a log");
     for index in 1..=100 {
@@ -289,7 +289,7 @@ fn entries_can_be_read_until_their_segment_goes() {
 }
 
 #[test]
-fn an_entry_that_rots_is_not_served() {
+fn corrupt_entry_is_not_served() {
     let disk = FaultyDisk::new(1);
     let (mut log, _) = open(&disk).expect("a log");
     log.write(&entry(BUSY, 1, b"payload")).expect("written");
@@ -303,9 +303,9 @@ fn an_entry_that_rots_is_not_served() {
 }
 
 #[test]
-fn a_full_disk_is_told_and_harms_nothing() {
-    // However much room there is: what was synced before the disk was full is there, nothing of
-    // what was refused is, and with room the same log goes on.
+fn full_disk_is_reported_and_loses_no_data() {
+    // At every capacity, synced entries survive, rejected entries are absent, and the log continues
+    // once space is available.
     for room in (0..40_000).step_by(509) {
         for restart in [false, true] {
             let disk = FaultyDisk::new(room);
@@ -343,9 +343,9 @@ fn a_full_disk_is_told_and_harms_nothing() {
     }
 }
 
-/// The error names the file that could not grow and by how much.
+/// Asserts that `error` names the file that could not grow and the bytes needed.
 fn assert_full(error: &Error) -> Option<SegmentLog<FaultyDisk>> {
-    let Error::Full(full) = error else { panic!("{error}") };
+    let Error::DiskFull(full) = error else { panic!("{error}") };
     assert!(full.file.starts_with(DIR) && full.needed > 0, "{error}");
     assert!(error.to_string().starts_with("no room for "), "{error}");
     None
@@ -376,7 +376,7 @@ fn a_failed_sync_is_final() {
     disk.fail_sync(0);
     let error = log.sync().expect_err("the disk fails");
     assert_eq!(error.to_string(), "cannot sync /data/log/0000000001.log: input/output error");
-    // The disk would do as if nothing had happened.
+    // The disk would accept another sync, but the log must refuse.
     for outcome in [log.sync(), log.write(&entry(BUSY, 3, b"more")), log.collect().map(|_| ())] {
         let error = outcome.expect_err("out of use").to_string();
         assert!(error.starts_with("the log in /data/log is out of use: cannot sync"), "{error}");
@@ -384,7 +384,7 @@ fn a_failed_sync_is_final() {
 }
 
 #[test]
-fn a_batch_is_one_write_and_one_sync_once_room_is_made() {
+fn preallocated_batch_costs_one_write_and_one_sync() {
     let disk = FaultyDisk::new(1);
     let (mut log, _) = open(&disk).expect("a log");
     let mut all = Records::default();
@@ -401,7 +401,7 @@ fn a_batch_is_one_write_and_one_sync_once_room_is_made() {
 }
 
 #[test]
-fn a_dropped_segment_that_was_not_removed_is_removed_by_the_next_life() {
+fn leftover_dropped_segment_is_deleted_on_open() {
     let disk = FaultyDisk::new(1);
     let (mut log, _) = open(&disk).expect("a log");
     for index in 1..=400 {
@@ -411,8 +411,8 @@ fn a_dropped_segment_that_was_not_removed_is_removed_by_the_next_life() {
     covered.covered(BUSY, 400);
     log.write(&covered).expect("written");
     let spare = log.collect().expect("collected");
-    assert!(spare.dropped && spare.left.is_none(), "{spare:?}");
-    let left = log.collect().expect("collected").left.expect("there is a spare already");
+    assert!(spare.dropped && spare.file_to_remove.is_none(), "{spare:?}");
+    let left = log.collect().expect("collected").file_to_remove.expect("there is a spare already");
     assert!(disk.files().contains(&left));
 
     disk.cut_power();
@@ -422,11 +422,11 @@ fn a_dropped_segment_that_was_not_removed_is_removed_by_the_next_life() {
 }
 
 #[test]
-fn what_has_gathered_is_written_in_batches_of_a_bounded_length() {
+fn large_write_is_split_into_bounded_batches() {
     let disk = FaultyDisk::new(1);
     let (mut log, _) = open(&disk).expect("a new log");
     let mut records = Records::default();
-    let payload = vec![3; BATCH_BYTES_WANTED / 4];
+    let payload = vec![3; BATCH_BYTES_TARGET / 4];
     for index in 1..=10 {
         records.entry(BUSY, index, &[&payload]);
     }
@@ -435,7 +435,7 @@ fn what_has_gathered_is_written_in_batches_of_a_bounded_length() {
     log.sync().expect("synced");
     assert_eq!(log.usage().batches - before, 3);
     assert!(log.frame.capacity() <= 4 << 20, "what a long batch took is given back");
-    // The next one starts where the last one ended.
+    // After the buffer has shrunk, the next batch still starts where the previous one ended.
     log.write(&entry(BUSY, 11, b"more")).expect("written");
     log.sync().expect("synced");
     drop(log);
@@ -444,7 +444,7 @@ fn what_has_gathered_is_written_in_batches_of_a_bounded_length() {
 }
 
 #[test]
-fn a_log_at_rest_is_short() {
+fn idle_log_shrinks() {
     let disk = FaultyDisk::new(1);
     let options = Options { retain_bytes: 0, ..options() };
     let open = || SegmentLog::open(disk.clone(), Path::new(DIR), options.clone());
@@ -455,7 +455,7 @@ fn a_log_at_rest_is_short() {
             log.write(&entry(IDLE, 1, b"needed")).expect("written");
         }
         if index == 20 {
-            // More than a segment: the first one has become the spare.
+            // Cover more than one segment, so that the first segment can become the spare.
             let mut records = Records::default();
             records.covered(BUSY, 13);
             log.write(&records).expect("written");

@@ -1,5 +1,5 @@
-//! A log is torn at every byte, flipped at every bit, and cut by the power at every step; what
-//! comes back is compared with a model that knows what was promised.
+//! Tears a log at every byte, flips every bit and cuts the power at every step, then compares the
+//! recovered state with a model.
 
 use super::*;
 use crate::faulty::FaultyDisk;
@@ -18,7 +18,7 @@ const SYNCED: &str = "/data/synced";
 const A: PartitionId = PartitionId(1);
 const B: PartitionId = PartitionId(2);
 
-/// Segments hold a few kilobytes here, so that there are several.
+/// Returns options with segments of a few kilobytes, so that tests span several.
 fn options() -> Options {
     let owner = Identity { cluster: "test".into(), node: NodeId(1) };
     Options {
@@ -33,8 +33,8 @@ fn open(disk: &FaultyDisk) -> Result<(Log, Recovered)> {
     SegmentLog::open(disk.clone(), Path::new(DIR), options())
 }
 
-/// The same, with what a data directory remembers of the log.
-fn open_remembered(disk: &FaultyDisk, newest: u32) -> Result<(Log, Recovered)> {
+/// Opens the log with a sync marker and a known newest segment, as a data directory does.
+fn open_with_marker(disk: &FaultyDisk, newest: u32) -> Result<(Log, Recovered)> {
     let synced = Some(PathBuf::from(SYNCED));
     SegmentLog::open(disk.clone(), Path::new(DIR), Options { newest, synced, ..options() })
 }
@@ -43,7 +43,7 @@ fn path(number: u32) -> PathBuf {
     segment::path(Path::new(DIR), number)
 }
 
-/// What the model thinks of a record.
+/// Applies a record to the reference model.
 fn apply_to_model(groups: &mut Groups, record: &Record<'_>) {
     let log = groups.entry(record.group).or_default();
     let index = record.index;
@@ -83,7 +83,8 @@ fn entries(group: PartitionId, indexes: std::ops::Range<u64>, payload: &[u8]) ->
     records
 }
 
-/// Three batches, of which the first `synced` are synced; and where each of them starts.
+/// Writes three batches and syncs the first `synced` of them. Returns the disk, the batches and
+/// their boundary offsets.
 fn three_batches(synced: usize) -> (FaultyDisk, Vec<Records>, Vec<u64>) {
     let disk = FaultyDisk::new(0);
     let (mut log, _) = open(&disk).expect("a log");
@@ -102,7 +103,7 @@ fn three_batches(synced: usize) -> (FaultyDisk, Vec<Records>, Vec<u64>) {
 }
 
 #[test]
-fn a_batch_torn_at_any_byte_is_cut_and_told() {
+fn batch_torn_at_any_byte_is_discarded_and_reported() {
     let (disk, batches, starts) = three_batches(2);
     let whole = disk.bytes_of(&path(1)).expect("a segment");
     for at in starts[2]..starts[3] {
@@ -115,20 +116,20 @@ fn a_batch_torn_at_any_byte_is_cut_and_told() {
             let disk = disk.copy(1);
             disk.put(&path(1), &torn);
             let (_, recovered) = open(&disk).expect("a torn tail is no damage");
-            // The last bytes of a batch may be zeros.
+            // Zeroing changes nothing if the batch already ends in zeros.
             let is_whole = torn.get(..starts[3] as usize) == whole.get(..starts[3] as usize);
             let left = if is_whole { 3 } else { 2 };
             assert_eq!(recovered.groups, model(&batches[..left]), "torn at {at}");
-            let told = recovered.torn.map(|torn| (torn.file, torn.offset));
+            let reported = recovered.torn.map(|torn| (torn.file, torn.offset));
             let expected = (at > starts[2] && !is_whole).then(|| (path(1), starts[2]));
-            assert_eq!(told, expected, "torn at {at}");
+            assert_eq!(reported, expected, "torn at {at}");
         }
     }
 }
 
 #[test]
-fn a_hole_in_what_was_never_synced_is_a_tail_and_in_what_was_is_damage() {
-    // Nothing was synced when the last batch was written: whatever is left of the others is a tail.
+fn hole_is_torn_tail_if_unsynced_and_corruption_if_synced() {
+    // Nothing was synced before the last batch was written, so a hole is a torn tail.
     let (disk, batches, starts) = three_batches(0);
     disk.flip(&path(1), (starts[1] + 60) * 8);
     let (_, recovered) = open(&disk).expect("a tail");
@@ -138,7 +139,7 @@ fn a_hole_in_what_was_never_synced_is_a_tail_and_in_what_was_is_damage() {
     let line = format!("log tail torn at byte {} of {}, cut", starts[1], path(1).display());
     assert_eq!(torn.to_string(), line);
 
-    // The last batch says that the others had been synced.
+    // The last batch proves that the earlier ones were synced, so a hole is corruption.
     let (disk, ..) = three_batches(2);
     disk.flip(&path(1), (starts[1] + 60) * 8);
     let error = open(&disk).err().expect("damage");
@@ -147,11 +148,12 @@ fn a_hole_in_what_was_never_synced_is_a_tail_and_in_what_was_is_damage() {
 }
 
 #[test]
-fn a_batch_behind_a_cut_does_not_come_back() {
+fn discarded_batch_is_never_revived() {
     let (disk, batches, starts) = three_batches(0);
     disk.flip(&path(1), (starts[1] + 60) * 8);
     let (mut log, _) = open(&disk).expect("a tail");
-    // Just as long as what was cut: appended in its place it would lead to the batch behind it.
+    // This batch exactly fits the hole. Written in place, it would revive the discarded batch after
+    // it.
     log.write(&batches[1]).expect("written");
     log.sync().expect("synced");
     drop(log);
@@ -159,7 +161,7 @@ fn a_batch_behind_a_cut_does_not_come_back() {
     assert_eq!(recovered.groups, model(&batches[..2]));
 }
 
-/// Two segments whose every batch is vouched for.
+/// Writes two segments, each ended by a clean shutdown.
 fn finished() -> (FaultyDisk, Groups) {
     let disk = FaultyDisk::new(0);
     let mut batches = Vec::new();
@@ -188,7 +190,7 @@ fn every_flipped_bit_is_found_or_harmless() {
             .collect();
         let (last, length) = *batches.last().expect("batches");
         let end = last + length;
-        // The header is mostly padding: not every bit of it, but each of its bytes.
+        // The header is mostly padding, so flip only one bit in each of its bytes.
         let header = (0..FIRST_BATCH).map(|byte| byte * 8 + byte % 8);
         let rest = FIRST_BATCH * 8..(end + 2 * END as u64) * 8;
         for bit in header.chain(rest) {
@@ -207,7 +209,7 @@ fn every_flipped_bit_is_found_or_harmless() {
                 Ok((_, recovered)) => {
                     assert_eq!(recovered.groups, groups, "bit {bit} of segment {number}");
                     match recovered.torn {
-                        // The empty batch that vouches for the others, or the zeros behind it.
+                        // The flip hit the final empty batch or the zeros after it.
                         Some(torn) => assert!(number == 2 && torn.offset <= byte, "bit {bit}"),
                         None => assert!(byte >= end, "bit {bit} of segment {number}"),
                     }
@@ -244,11 +246,12 @@ fn a_log_of_another_node_is_refused() {
     assert_eq!(error, expected);
 }
 
-/// The last batch that was synced, with nothing behind it that says so.
+/// The sync marker exposes damage to the last synced batch, although no later batch proves that
+/// sync.
 #[test]
-fn damage_to_what_was_synced_last_is_no_torn_tail() {
+fn damage_to_last_synced_batch_is_corruption() {
     let disk = FaultyDisk::new(0);
-    let (mut log, _) = open_remembered(&disk, 0).expect("a log");
+    let (mut log, _) = open_with_marker(&disk, 0).expect("a log");
     let batches = [entries(A, 1..4, b"safe"), entries(A, 4..6, b"last"), entries(A, 6..7, b"torn")];
     let mut starts = vec![FIRST_BATCH];
     for (n, batch) in batches.iter().enumerate() {
@@ -259,29 +262,29 @@ fn damage_to_what_was_synced_last_is_no_torn_tail() {
         starts.push(starts[n] + (BATCH_HEADER + batch.bytes()) as u64);
     }
     drop(log);
-    // What is left of the third has no say.
+    // Damage the third batch, so that it cannot prove the second one's sync.
     disk.flip(&path(1), (starts[2] + 20) * 8);
     for bit in starts[1] * 8..starts[2] * 8 {
         let disk = disk.copy(bit);
         disk.flip(&path(1), bit);
-        let error = open_remembered(&disk, 1).err().expect("damage");
+        let error = open_with_marker(&disk, 1).err().expect("damage");
         let Error::Corrupt(corrupt) = error else { panic!("bit {bit}: {error}") };
         assert_eq!((corrupt.file, corrupt.offset), (path(1), starts[1]), "bit {bit}");
     }
-    let (_, recovered) = open_remembered(&disk.copy(1), 1).expect("a tail");
+    let (_, recovered) = open_with_marker(&disk.copy(1), 1).expect("a tail");
     assert_eq!(recovered.groups, model(&batches[..2]));
-    // A note that is torn itself proves nothing.
+    // A torn sync marker proves nothing.
     let other = disk.copy(2);
     other.flip(Path::new(SYNCED), 8 * 12);
     other.flip(&path(1), (starts[1] + 20) * 8);
-    let (_, recovered) = open_remembered(&other, 1).expect("what seems a tail");
+    let (_, recovered) = open_with_marker(&other, 1).expect("what seems a tail");
     assert_eq!(recovered.groups, model(&batches[..1]));
 }
 
 #[test]
-fn a_log_without_the_segment_written_to_last_is_refused() {
+fn log_missing_its_newest_segment_is_rejected() {
     let disk = FaultyDisk::new(0);
-    let (mut log, _) = open_remembered(&disk, 0).expect("a log");
+    let (mut log, _) = open_with_marker(&disk, 0).expect("a log");
     for index in 1..40 {
         log.write(&entries(A, index..index + 1, &[7; 1000])).expect("written");
         log.sync().expect("synced");
@@ -292,58 +295,70 @@ fn a_log_without_the_segment_written_to_last_is_refused() {
     let names = disk.files().into_iter().filter(|path| path.starts_with(DIR));
     let names: Vec<PathBuf> = names.collect();
     for gone in [vec![path(newest)], names] {
-        // The data directory's word for it, and the note's: either will do.
+        // Either the recorded segment number or the sync marker is enough to detect the loss.
         for remembered in [newest, 0] {
             let disk = disk.copy(1);
             gone.iter().for_each(|path| disk.remove(path).expect("removed"));
             if remembered > 0 {
                 disk.remove(Path::new(SYNCED)).expect("removed");
             }
-            let error = open_remembered(&disk, remembered).err().expect("refused");
+            let error = open_with_marker(&disk, remembered).err().expect("refused");
             assert!(matches!(&error, Error::Corrupt(c) if c.file == path(newest)), "{error}");
         }
     }
-    open_remembered(&disk, newest).expect("all of it is there");
+    open_with_marker(&disk, newest).expect("all of it is there");
 }
 
-/// A log, and what was promised about it.
-struct Story {
+/// A randomised crash test: a log and a model of its permitted states.
+struct CrashTest {
     seed: u64,
-    dice: ChaCha8Rng,
+    rng: ChaCha8Rng,
     disk: FaultyDisk,
     log: Log,
-    /// The newest segment, as a data directory remembers it.
+    /// The newest segment, as the data directory would record it.
     newest: u32,
-    /// What the log may hold, by how many batches of this life are in it.
+    /// The states that recovery may return, indexed by the number of batches written since the last
+    /// restart.
     states: Vec<Groups>,
-    /// How many of them it must hold.
-    promised: usize,
+    /// The number of batches since the last restart that are synced and must survive.
+    synced_batches: usize,
     cuts: usize,
     dropped: usize,
     torn: usize,
 }
 
-impl Story {
-    fn new(seed: u64) -> Story {
+impl CrashTest {
+    fn new(seed: u64) -> CrashTest {
         let disk = FaultyDisk::new(seed);
-        let (log, _) = open_remembered(&disk, 0).expect("a log");
+        let (log, _) = open_with_marker(&disk, 0).expect("a log");
         let newest = log.newest();
-        let dice = ChaCha8Rng::seed_from_u64(!seed);
-        let (states, promised) = (vec![Groups::new()], 0);
-        Story { seed, dice, disk, log, newest, states, promised, cuts: 0, dropped: 0, torn: 0 }
+        let rng = ChaCha8Rng::seed_from_u64(!seed);
+        let (states, synced_batches) = (vec![Groups::new()], 0);
+        CrashTest {
+            seed,
+            rng,
+            disk,
+            log,
+            newest,
+            states,
+            synced_batches,
+            cuts: 0,
+            dropped: 0,
+            torn: 0,
+        }
     }
 
     fn roll(&mut self, sides: u64) -> u64 {
-        self.dice.next_u64() % sides
+        self.rng.next_u64() % sides
     }
 
     fn now(&self) -> &Groups {
         self.states.last().expect("there is always a state")
     }
 
-    /// One record that may come next, as the groups are now.
+    /// Adds a random record that is valid for the current `groups`.
     fn any_record(&mut self, groups: &Groups, records: &mut Records) {
-        // Group 0 writes once and then no more.
+        // Group 0 writes three entries and then stays idle.
         let idle = groups.get(&PartitionId(0)).is_some_and(|log| log.entries.len() > 2);
         let group = if idle { PartitionId(1 + self.roll(3) as u16) } else { PartitionId(0) };
         let log = groups.get(&group).cloned().unwrap_or_default();
@@ -356,7 +371,7 @@ impl Story {
             12..14 => {
                 records.entry(group, log.covered + 1 + self.roll(next - log.covered), &[b"other"])
             }
-            14..16 => records.state(group, &self.dice.next_u64().to_le_bytes()),
+            14..16 => records.state(group, &self.rng.next_u64().to_le_bytes()),
             16..19 => records.covered(group, log.covered + self.roll(next - log.covered)),
             _ if self.roll(2) == 0 => records.covered(group, next + self.roll(4)),
             _ => records.reset(group, next + self.roll(9)),
@@ -365,8 +380,8 @@ impl Story {
 
     fn step(&mut self) {
         match self.roll(40) {
-            0 => self.disk.fuse(self.dice.next_u64() % 12),
-            1 => self.disk.fail_sync(self.dice.next_u64() % 3),
+            0 => self.disk.fail_after(self.rng.next_u64() % 12),
+            1 => self.disk.fail_sync(self.rng.next_u64() % 3),
             _ => {}
         }
         let outcome = match self.roll(10) {
@@ -399,7 +414,7 @@ impl Story {
 
     fn sync(&mut self) -> Result<()> {
         self.log.sync()?;
-        self.promised = self.states.len() - 1;
+        self.synced_batches = self.states.len() - 1;
         Ok(())
     }
 
@@ -408,8 +423,8 @@ impl Story {
             let collected = self.log.collect()?;
             self.newest = self.log.newest();
             self.dropped += usize::from(collected.dropped);
-            // Now, later, or never.
-            if let Some(left) = collected.left.filter(|_| self.roll(2) == 0) {
+            // Delete the file in half of the cases, and otherwise leave it for the next restart.
+            if let Some(left) = collected.file_to_remove.filter(|_| self.roll(2) == 0) {
                 remove_dropped(&self.disk, &left)?;
             }
             if !collected.dropped {
@@ -429,7 +444,8 @@ impl Story {
         }
     }
 
-    /// The process dies, and the machine with it or not, and once more while it starts.
+    /// Crashes the process or the whole machine and recovers, sometimes crashing again during
+    /// recovery.
     fn crash(&mut self) {
         let power = self.roll(3) > 0;
         loop {
@@ -441,11 +457,11 @@ impl Story {
             }
             let interrupted = self.roll(3) == 0;
             if interrupted {
-                self.disk.fuse(self.dice.next_u64() % 8);
+                self.disk.fail_after(self.rng.next_u64() % 8);
             }
-            match open_remembered(&self.disk, self.newest) {
+            match open_with_marker(&self.disk, self.newest) {
                 Ok((log, recovered)) => {
-                    self.judge(recovered);
+                    self.check_recovered(recovered);
                     self.newest = log.newest();
                     self.log = log;
                     break;
@@ -453,28 +469,32 @@ impl Story {
                 Err(error) => assert!(interrupted, "seed {}: {error}", self.seed),
             }
         }
-        self.disk.unfuse();
+        self.disk.clear_failures();
     }
 
-    fn judge(&mut self, recovered: Recovered) {
+    fn check_recovered(&mut self, recovered: Recovered) {
         let seed = self.seed;
         let found = self.states.iter().rposition(|groups| *groups == recovered.groups);
         let Some(found) = found else {
             panic!("seed {seed}: {:#?}\nis none of what was written", recovered.groups)
         };
-        assert!(found >= self.promised, "seed {seed}: {found} of {} promised", self.promised);
+        assert!(
+            found >= self.synced_batches,
+            "seed {seed}: {found} of {} promised",
+            self.synced_batches
+        );
         self.torn += usize::from(recovered.torn.is_some());
-        // The caller acts on it: from now on it is promised.
+        // The caller acts on the recovered state, so it must survive all later crashes.
         self.states = vec![recovered.groups];
-        self.promised = 0;
+        self.synced_batches = 0;
     }
 }
 
 #[test]
-fn what_was_synced_is_there_whatever_happens() {
+fn synced_records_survive_random_crashes() {
     let (mut cuts, mut dropped, mut torn) = (0, 0, 0);
     for seed in 0..400 {
-        let mut story = Story::new(seed);
+        let mut story = CrashTest::new(seed);
         for _ in 0..200 {
             story.step();
         }
@@ -483,6 +503,6 @@ fn what_was_synced_is_there_whatever_happens() {
         dropped += story.dropped;
         torn += story.torn;
     }
-    // The story is worth nothing if nothing happens in it.
+    // Require enough crashes, dropped segments and torn tails for the test to be meaningful.
     assert!(cuts > 2_000 && dropped > 1_000 && torn > 200, "{cuts} {dropped} {torn}");
 }

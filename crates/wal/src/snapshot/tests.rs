@@ -1,4 +1,4 @@
-//! A snapshot is whole or not there, on this node and on the next.
+//! Tests that a snapshot is either complete or absent, whether written locally or received.
 
 use super::*;
 use crate::faulty::FaultyDisk;
@@ -22,7 +22,7 @@ fn chunks() -> Vec<Vec<u8>> {
     vec![vec![1; 700], vec![2; 1], vec![3; 2_000]]
 }
 
-/// All of a snapshot, every chunk verified.
+/// Reads and verifies all chunks of a snapshot.
 fn read(snapshots: &Snapshots<FaultyDisk>, snapshot: &Snapshot) -> Result<Vec<Vec<u8>>> {
     let mut reader = snapshots.read(snapshot)?;
     assert_eq!(&reader.meta()[..], b"meta");
@@ -34,7 +34,7 @@ fn read(snapshots: &Snapshots<FaultyDisk>, snapshot: &Snapshot) -> Result<Vec<Ve
 }
 
 #[test]
-fn what_was_written_is_read() {
+fn snapshot_round_trips() {
     let disk = FaultyDisk::new(1);
     let snapshots = open(&disk);
     assert_eq!(snapshots.latest(P).expect("listed"), None);
@@ -53,14 +53,14 @@ fn what_was_written_is_read() {
 }
 
 #[test]
-fn a_power_cut_at_any_step_leaves_the_old_or_the_new() {
+fn power_loss_leaves_old_or_new_snapshot() {
     let mut finished = 0;
     for seed in 0..30 {
         for steps in 0..20 {
             let disk = FaultyDisk::new(seed);
             let snapshots = open(&disk);
             write(&snapshots, 1, &[vec![9; 10]]).expect("written");
-            disk.fuse(steps);
+            disk.fail_after(steps);
             let done = write(&snapshots, 2, &chunks()).is_ok();
             finished += u64::from(done);
             disk.cut_power();
@@ -71,7 +71,8 @@ fn a_power_cut_at_any_step_leaves_the_old_or_the_new() {
                 2 => assert_eq!(found, chunks()),
                 _ => assert!(!done && found == [vec![9; 10]], "seed {seed}, {steps} steps"),
             }
-            let left = disk.files().iter().any(|path| path.to_string_lossy().ends_with(ASIDE));
+            let left =
+                disk.files().iter().any(|path| path.to_string_lossy().ends_with(TEMP_SUFFIX));
             assert!(!left, "what was not finished is removed");
         }
     }
@@ -86,9 +87,9 @@ fn every_flipped_bit_is_found() {
     let path = Path::new(DIR).join(name(P, 5));
     for bit in 0..snapshot.bytes * 8 {
         disk.flip(&path, bit);
-        let verdict = snapshots.read(&snapshot).and_then(|reader| reader.verify());
-        assert!(matches!(verdict, Err(Error::Corrupt(_))), "bit {bit}");
-        // By chunks too, but for padding in the header and the footer's own checksum of the whole.
+        let verified = snapshots.read(&snapshot).and_then(|reader| reader.verify());
+        assert!(matches!(verified, Err(Error::Corrupt(_))), "bit {bit}");
+        // Reading chunk by chunk must also detect any damage before the footer.
         let chunks_end = snapshot.bytes - FOOTER as u64;
         if bit / 8 < chunks_end {
             let error = read(&snapshots, &snapshot).expect_err("damage");
@@ -105,12 +106,12 @@ fn every_flipped_bit_is_found() {
 }
 
 #[test]
-fn a_full_disk_is_told() {
+fn full_disk_is_reported() {
     let disk = FaultyDisk::new(1);
     let snapshots = open(&disk);
     disk.limit(1_000);
     let error = write(&snapshots, 5, &chunks()).expect_err("there is no room");
-    assert!(matches!(&error, Error::Full(full) if full.needed == 2_000), "{error}");
+    assert!(matches!(&error, Error::DiskFull(full) if full.needed == 2_000), "{error}");
     disk.limit(u64::MAX);
     assert_eq!(snapshots.latest(P).expect("listed"), None);
     write(&snapshots, 5, &chunks()).expect("there is room");
@@ -136,7 +137,7 @@ fn a_snapshot_goes_to_another_node_in_pieces() {
 }
 
 #[test]
-fn a_transfer_that_came_out_wrong_is_thrown_away() {
+fn corrupt_transfer_is_discarded() {
     let disk = FaultyDisk::new(1);
     let snapshots = open(&disk);
     let snapshot = write(&snapshots, 9, &chunks()).expect("written");

@@ -1,5 +1,5 @@
-//! Three Buckets with replicas of the same partitions, whose messages are prompt. So are their
-//! syncs, unless a test slows a disk down.
+//! Leadership tests on three Buckets that replicate the same partitions. Messages are delivered
+//! instantly, and syncs are instant unless a test slows a disk down.
 
 use super::*;
 use crate::Partition;
@@ -9,14 +9,14 @@ use crate::replica::Replica;
 use quorate_base::ids::Millis;
 use quorate_cluster::topology::Topology;
 use quorate_commands::Redis;
-use quorate_consensus::{Recovered, Setup};
+use quorate_consensus::{GroupConfig, Recovered};
 use quorate_store::tables::KeyHasher;
 
 const PARTITIONS: u16 = 6;
 
 struct Cluster {
     mono: u64,
-    /// It hears no other node.
+    /// A node that receives no messages, although it can still send.
     deaf: Option<NodeId>,
     buckets: BTreeMap<NodeId, Bucket<Redis>>,
     /// How long a sync takes on each node, in ms. The default is 0.
@@ -29,7 +29,7 @@ fn nodes() -> impl Iterator<Item = NodeId> {
     (1..=3).map(NodeId)
 }
 
-/// Partitions 0 and 1 are to be led by node 1, and so on.
+/// Returns each partition's preferred leader: node 1 for partitions 0 and 1, and so on.
 fn preferred() -> Vec<NodeId> {
     (0..PARTITIONS).map(|id| NodeId(id / 2 + 1)).collect()
 }
@@ -40,7 +40,7 @@ fn bucket(node: NodeId, life: Incarnation, mono: u64) -> Bucket<Redis> {
         Bucket::new(node, life, Topology::of_leaders(preferred()), &[], hasher, 0, 1000);
     for id in (0..PARTITIONS).map(PartitionId) {
         let voters = nodes().map(|node| ReplicaId::new(node, 1)).collect();
-        let setup = Setup::new(ReplicaId::new(node, 1), voters, u64::from(id.0));
+        let setup = GroupConfig::new(ReplicaId::new(node, 1), voters, u64::from(id.0));
         let group = Group::new(&setup, Recovered::default(), mono).unwrap();
         bucket.place(Partition::replicated(id, node, life, Replica::new(id, hasher), group));
     }
@@ -68,7 +68,7 @@ impl Cluster {
     }
 
     fn link(&mut self, one: NodeId, other: NodeId) {
-        let Some(life) = self.buckets.get(&other).map(Bucket::life) else { return };
+        let Some(life) = self.buckets.get(&other).map(Bucket::incarnation) else { return };
         if let Some(bucket) = self.buckets.get_mut(&one) {
             bucket.node_up(other, life, &mut Outbox::default());
         }
@@ -78,7 +78,7 @@ impl Cluster {
         Now { wall: Millis(self.mono), mono: self.mono }
     }
 
-    /// How many partitions each node leads.
+    /// Returns the number of partitions that each node leads.
     fn led(&self) -> [usize; 3] {
         [1, 2, 3].map(|node| {
             let bucket = self.buckets.get(&NodeId(node));
@@ -93,16 +93,16 @@ impl Cluster {
             self.mono += 25;
             let now = self.now();
             for bucket in self.buckets.values_mut() {
-                bucket.beat(now);
+                bucket.tick_raft(now);
                 if self.mono.is_multiple_of(100) {
                     bucket.tick(now, &mut Outbox::default());
                 }
             }
-            self.settle();
+            self.run_until_idle();
         }
     }
 
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         let now = self.now();
         loop {
             let mut sent = Vec::new();
@@ -134,7 +134,8 @@ impl Cluster {
         }
     }
 
-    /// A process dies; the others have evidence of it, or lose it from sight.
+    /// Removes a node. If `evident` is true, the other nodes have proof of its death; otherwise
+    /// they only lose the connection.
     fn kill(&mut self, node: NodeId, evident: bool) -> Option<Bucket<Redis>> {
         let dead = self.buckets.remove(&node);
         let now = self.now();
@@ -144,11 +145,11 @@ impl Cluster {
                 bucket.leader_died(node, now);
             }
         }
-        self.settle();
+        self.run_until_idle();
         dead
     }
 
-    /// A node does not answer another one.
+    /// Makes node `one` suspect that node `other` is unresponsive.
     fn suspect(&mut self, one: NodeId, other: NodeId) {
         let now = self.now();
         if let Some(bucket) = self.buckets.get_mut(&one) {
@@ -161,14 +162,14 @@ impl Cluster {
         self.buckets[&NodeId(1)].partitions().map(|one| one.term().0).collect()
     }
 
-    /// Hangs node 3's disk and writes to its partitions, so that it gives them up.
+    /// Hangs node 3's disk and writes to its partitions, so that it steps down.
     fn hang_disk(&mut self) {
         self.sync_ms.insert(NodeId(3), u64::from(u32::MAX));
         let bucket = self.buckets.get_mut(&NodeId(3)).unwrap();
         for id in [4, 5].map(PartitionId) {
             let journal = bucket.partition_mut(id).unwrap().journal_mut().unwrap();
             journal.group_mut().propose_empty().unwrap();
-            bucket.touch(id);
+            bucket.mark_dirty(id);
         }
         self.run(1_500);
         assert_eq!(self.led()[2], 0);
@@ -188,7 +189,7 @@ impl Cluster {
         waited
     }
 
-    /// It was not dead after all.
+    /// Reconnects a node that was only paused.
     fn resume(&mut self, node: NodeId, bucket: Option<Bucket<Redis>>) {
         self.buckets.extend(bucket.map(|bucket| (node, bucket)));
         for other in nodes().filter(|other| *other != node) {
@@ -199,49 +200,50 @@ impl Cluster {
 }
 
 #[test]
-fn a_node_that_stops_leads_nothing_any_more() {
+fn stopping_node_transfers_all_leadership() {
     let mut cluster = Cluster::formed();
     let stops = NodeId(2);
     assert_eq!(cluster.buckets.get_mut(&stops).unwrap().hand_over(), 2);
-    cluster.settle();
+    cluster.run_until_idle();
     assert_eq!(cluster.buckets.get_mut(&stops).unwrap().hand_over(), 0);
     let led = cluster.led();
     assert_eq!((led[1], led[0] + led[2]), (0, 6));
-    cluster.run(DRIFT_AFTER_MS + 1_000);
-    // It cannot refuse the lead, and the others wish it to have it; it is gone by then.
+    cluster.run(FAILBACK_AFTER_MS + 1_000);
+    // The node is still the preferred leader and cannot refuse a transfer, but in practice it has
+    // exited by then.
     cluster.kill(stops, false);
     cluster.run(3_000);
     assert_eq!(cluster.led().iter().sum::<usize>(), 6);
 }
 
 #[test]
-fn nobody_is_handed_anything_who_cannot_be_reached() {
+fn leadership_is_not_transferred_to_unreachable_nodes() {
     let mut cluster = Cluster::formed();
     let one = cluster.buckets.get_mut(&NodeId(1)).unwrap();
     one.node_down(NodeId(2), None, &mut Outbox::default());
     one.node_down(NodeId(3), None, &mut Outbox::default());
     assert_eq!(one.hand_over(), 0);
-    cluster.settle();
+    cluster.run_until_idle();
     assert_eq!(cluster.led(), [2, 2, 2]);
 }
 
 #[test]
-fn a_leader_known_to_be_dead_is_not_waited_for() {
+fn dead_leader_is_replaced_without_an_election_timeout() {
     let mut cluster = Cluster::formed();
     cluster.kill(NodeId(1), true);
-    cluster.run(2 * TURN_MS);
+    cluster.run(2 * CAMPAIGN_SLOT_MS);
     assert_eq!(cluster.led(), [0, 3, 3], "evenly, without an election timeout");
 
     let mut cluster = Cluster::formed();
     cluster.kill(NodeId(1), false);
-    cluster.run(2 * TURN_MS);
+    cluster.run(2 * CAMPAIGN_SLOT_MS);
     assert_eq!(cluster.led(), [0, 2, 2], "silence is no evidence");
     cluster.run(2_000);
     assert_eq!(cluster.led().iter().sum::<usize>(), 6);
 }
 
 #[test]
-fn the_lead_drifts_back_to_who_is_to_have_it() {
+fn leadership_returns_to_the_preferred_node() {
     let mut cluster = Cluster::formed();
     let paused = cluster.kill(NodeId(3), false);
     cluster.run(3_000);
@@ -249,31 +251,31 @@ fn the_lead_drifts_back_to_who_is_to_have_it() {
     cluster.resume(NodeId(3), paused);
     cluster.run(500);
     assert_eq!(cluster.led()[2], 0);
-    cluster.run(DRIFT_AFTER_MS - 1_000);
+    cluster.run(FAILBACK_AFTER_MS - 1_000);
     assert_eq!(cluster.led()[2], 0, "not before it has been there for a while");
     cluster.run(2_500);
     assert_eq!(cluster.led(), [2, 2, 2]);
 }
 
 #[test]
-fn an_operators_choice_lasts() {
+fn operator_preference_persists() {
     let mut cluster = Cluster::formed();
     let (id, chosen) = (PartitionId(0), NodeId(3));
     let begun: Vec<bool> =
         cluster.buckets.values_mut().map(|bucket| bucket.prefer(id, chosen)).collect();
     assert_eq!(begun, [true, false, false], "the leader hands over");
-    cluster.settle();
+    cluster.run_until_idle();
     assert_eq!(cluster.led(), [1, 2, 3]);
-    cluster.run(DRIFT_AFTER_MS + 2_000);
+    cluster.run(FAILBACK_AFTER_MS + 2_000);
     assert_eq!(cluster.led(), [1, 2, 3]);
     assert!(!cluster.buckets.get_mut(&NodeId(1)).unwrap().prefer(PartitionId(99), chosen));
 }
 
 #[test]
-fn nodes_that_were_told_different_things_do_not_hand_the_lead_to_and_fro() {
+fn conflicting_preferences_do_not_cause_leader_flapping() {
     let mut cluster = Cluster::formed();
-    cluster.run(DRIFT_AFTER_MS + 1_000);
-    // The others go by the placement.
+    cluster.run(FAILBACK_AFTER_MS + 1_000);
+    // The other nodes still follow the placement.
     assert!(cluster.buckets.get_mut(&NodeId(1)).unwrap().prefer(PartitionId(0), NodeId(2)));
     let (mut before, mut changes) = (cluster.led(), 0);
     for _ in 0..1_000 {
@@ -281,29 +283,29 @@ fn nodes_that_were_told_different_things_do_not_hand_the_lead_to_and_fro() {
         let led = cluster.led();
         changes += usize::from(std::mem::replace(&mut before, led) != led);
     }
-    // It is given back once, and returned.
+    // Leadership may go back once and then return.
     assert!(changes <= 4, "{changes} changes");
     assert_eq!(cluster.led(), [1, 3, 2]);
 }
 
 #[test]
-fn a_replica_that_lost_its_disk_is_handed_nothing() {
+fn leadership_is_not_transferred_to_a_replica_that_lost_its_disk() {
     let mut cluster = Cluster::formed();
     let generations: Vec<_> = (0..PARTITIONS).map(|id| (PartitionId(id), 2)).collect();
     let one = cluster.buckets.get_mut(&NodeId(1)).unwrap();
-    one.reborn(NodeId(2), &generations);
-    // Its old replicas were heard a moment ago, and the new ones do not vote yet.
+    one.record_generations(NodeId(2), &generations);
+    // The node's old replicas were active a moment ago, and its new ones are not voters yet.
     assert!(!one.prefer(PartitionId(0), NodeId(2)));
     assert_eq!(one.hand_over(), 2);
-    cluster.settle();
+    cluster.run_until_idle();
     assert_eq!(cluster.led(), [0, 2, 4]);
 }
 
 #[test]
-fn a_leader_that_does_not_answer_is_succeeded_once_the_promises_to_it_end() {
+fn unresponsive_leader_is_replaced_when_follower_leases_expire() {
     let (one, two, three) = (NodeId(1), NodeId(2), NodeId(3));
     let mut cluster = Cluster::formed();
-    // Suspected without a reason: it is heard, so nothing comes of it.
+    // A false suspicion has no effect while the leader's heartbeats still arrive.
     cluster.suspect(two, one);
     cluster.suspect(three, one);
     cluster.run(1_000);
@@ -316,16 +318,16 @@ fn a_leader_that_does_not_answer_is_succeeded_once_the_promises_to_it_end() {
     cluster.run(500);
     cluster.suspect(two, one);
     cluster.suspect(three, one);
-    cluster.run(2 * TURN_MS + 50);
+    cluster.run(2 * CAMPAIGN_SLOT_MS + 50);
     assert_eq!(cluster.led(), [0, 3, 3], "in turns, not at random");
-    // What it proposes from here on is nowhere.
+    // The old leader can no longer commit any proposal.
     cluster.resume(one, hangs);
     cluster.run(500);
     assert_eq!(cluster.led(), [0, 3, 3]);
 }
 
 #[test]
-fn a_leader_that_hears_nobody_resigns() {
+fn leader_steps_down_when_it_receives_no_messages() {
     let mut cluster = Cluster::formed();
     let one = NodeId(1);
     cluster.deaf = Some(one);
@@ -335,7 +337,7 @@ fn a_leader_that_hears_nobody_resigns() {
         cluster.suspect(other, one);
         cluster.suspect(one, other);
     }
-    cluster.run(2 * TURN_MS);
+    cluster.run(2 * CAMPAIGN_SLOT_MS);
     let led = cluster.led();
     assert_eq!((led[0], led[1] + led[2]), (0, 6), "who hears it keeps no promise to it");
 }
@@ -343,7 +345,7 @@ fn a_leader_that_hears_nobody_resigns() {
 #[test]
 fn node_with_a_slow_disk_does_not_regain_leadership() {
     let mut cluster = Cluster::formed();
-    cluster.run(DRIFT_AFTER_MS);
+    cluster.run(FAILBACK_AFTER_MS);
     cluster.hang_disk();
     let terms = cluster.terms();
     cluster.sync_ms.insert(NodeId(3), 400);
@@ -374,7 +376,7 @@ fn no_transfer_begins_while_the_preferred_disk_hangs() {
 #[test]
 fn backoff_doubles_with_each_failure_and_resets_after_stable_leadership() {
     let mut cluster = Cluster::formed();
-    cluster.run(DRIFT_AFTER_MS);
+    cluster.run(FAILBACK_AFTER_MS);
     for (stable_ms, factor) in [(0, 1), (0, 2), (0, 4), (STABLE_MS, 1)] {
         cluster.run(stable_ms);
         cluster.hang_disk();
@@ -391,7 +393,7 @@ fn restart_clears_the_backoff() {
         let bucket = cluster.buckets.get_mut(&node).unwrap();
         bucket.node_up(NodeId(3), Incarnation(2), &mut Outbox::default());
     }
-    assert!(cluster.repair_disks() < DRIFT_AFTER_MS + 1_000);
+    assert!(cluster.repair_disks() < FAILBACK_AFTER_MS + 1_000);
 }
 
 #[test]
@@ -399,6 +401,6 @@ fn equally_slow_disks_do_not_prevent_balancing() {
     let mut cluster = Cluster::formed();
     cluster.hang_disk();
     cluster.sync_ms = nodes().map(|node| (node, 250)).collect();
-    cluster.run(DRIFT_AFTER_MS + 2 * BACKOFF_MS_MIN);
+    cluster.run(FAILBACK_AFTER_MS + 2 * BACKOFF_MS_MIN);
     assert_eq!(cluster.led(), [2, 2, 2]);
 }

@@ -1,0 +1,559 @@
+//! The in-flight commands of one connection. They run as concurrently as possible, and their
+//! replies are returned in command order.
+//!
+//! A *lane* is the queue of operations for one destination, and has at most one batch in flight.
+//! Different lanes share no keys, so without transactions all operations are sent at once. With
+//! transactions, a `Pipeline` decides which commands may start. Operations that become ready while
+//! their lane has a batch in flight go into its next batch.
+//!
+//! Operations that a destination deferred are sent again. When too many reply bytes are buffered
+//! behind a missing reply, only the commands at the head of the order make progress.
+//!
+//! ```text
+//!  commands ──▶ in flight ──▶ transactions to begin ──▶ their replies ──▶ in flight
+//!                   │     ──▶ one batch per lane    ──▶ its replies   ──▶ in flight
+//!                   └───────▶ replies, in command order
+//! ```
+//!
+//! The caller must collect replies before starting commands, because the buffered reply bytes
+//! determine which commands may start.
+
+use super::machine::{Scope, StateMachine};
+use super::pipeline::Pipeline;
+use super::{Batch, Op, OpHead, OpResult, Replies};
+use quorate_base::ids::TableIndex;
+use quorate_store::tables::KeyHasher;
+use smallvec::SmallVec;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The marker in [`InFlight::order`] for a command that was answered immediately.
+const IMMEDIATE: u16 = MUTE - 1;
+
+/// The marker in [`InFlight::order`] for a transaction.
+const TRANSACTION: u16 = MUTE - 2;
+
+/// The flag bit in [`InFlight::order`] for a command whose reply the client has suppressed.
+const MUTE: u16 = 1 << 15;
+
+/// The capacity in bytes above which a connection's buffer is freed instead of reused.
+pub const KEEP_BYTES_MAX: usize = 1 << 20;
+
+/// Returns the hash that identifies a key and its table in a `Pipeline`.
+pub fn pipeline_key(hasher: KeyHasher, table: TableIndex, key: &[u8]) -> u64 {
+    hasher.hash(key).wrapping_add(table.index() as u64)
+}
+
+/// Appends the pipeline hashes of the operation's keys to `keys`.
+pub fn op_keys<M: StateMachine>(op: &Op<'_>, hasher: KeyHasher, keys: &mut Vec<u64>) {
+    M::keys(op, &mut |table, key| keys.push(pipeline_key(hasher, table, key)));
+}
+
+/// A group of commands that a client sent together. It is reused for the next group and retains its
+/// buffers.
+#[derive(Debug, Default)]
+pub struct InFlight {
+    /// The source of each command's reply: a lane index, [`SPREAD`] or [`OWN`].
+    order: Vec<u16>,
+    lanes: Vec<FlightLane>,
+    immediate: Replies,
+    /// The position of each transaction in `order`.
+    transactions: Vec<u32>,
+    /// The numbers of the transactions that may access keys that they do not name.
+    exclusive: Vec<u32>,
+    /// The dependencies between commands. `None` if there are no transactions, so that all commands
+    /// may start.
+    dependencies: Option<Box<DependencyOrder>>,
+    /// The position of the next command whose reply is due. The two fields below index the next
+    /// immediate reply and the next transaction.
+    next_reply: usize,
+    next_immediate: usize,
+    next_transaction: u32,
+    /// Transaction replies that are buffered until the earlier replies have been collected.
+    ended: BTreeMap<u32, Vec<u8>>,
+    /// The total size in bytes of the replies that have arrived but have not been collected.
+    buffered: usize,
+    buffered_max: usize,
+    has_mute: bool,
+}
+
+/// The execution order for a group of commands that includes transactions.
+#[derive(Debug, Default)]
+struct DependencyOrder {
+    pipeline: Pipeline,
+    /// For each command, its number within its lane or among the transactions.
+    numbers: Vec<u32>,
+}
+
+/// The operations for one destination. They are identified by their number within the lane.
+#[derive(Debug, Default)]
+struct FlightLane {
+    batch: Batch,
+    /// The position of each operation in the command order. Filled only if there is a [`DependencyOrder`].
+    places: Vec<u32>,
+    /// The operations that are ready to send. If `is_fresh` is set, the whole batch is sent
+    /// instead.
+    queue: BTreeSet<u32>,
+    is_fresh: bool,
+    /// The operations in the batch that is in flight or was last answered. If `is_whole` is set,
+    /// that batch contains all operations and this list is unused.
+    sent: Vec<u32>,
+    is_whole: bool,
+    is_in_flight: bool,
+    /// The replies to the last batch. `cursor` is the index of the first one that may still be due.
+    received: Replies,
+    cursor: usize,
+    /// Uncollected replies from earlier batches, by operation number.
+    parked: BTreeMap<u32, SmallVec<[u8; 24]>>,
+    /// The first operation whose reply has not been collected.
+    next: u32,
+}
+
+impl InFlight {
+    /// Creates an empty group with `lanes` destinations. While more than `buffered_max` bytes of
+    /// replies are buffered, only the commands that block those replies make progress.
+    pub fn new(lanes: usize, buffered_max: usize) -> InFlight {
+        debug_assert!(lanes < usize::from(TRANSACTION));
+        let lanes = (0..lanes).map(|_| FlightLane::default()).collect();
+        InFlight { lanes, buffered_max, ..InFlight::default() }
+    }
+
+    /// Returns the number of commands.
+    #[inline]
+    pub fn len(&self) -> usize {
+        self.order.len()
+    }
+
+    /// Returns whether there are no commands.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.order.is_empty()
+    }
+
+    /// Returns whether every command was answered immediately.
+    #[inline]
+    pub fn is_answered(&self) -> bool {
+        self.immediate.len() == self.order.len()
+    }
+
+    /// Returns the number of transactions.
+    #[inline]
+    pub fn transactions(&self) -> usize {
+        self.transactions.len()
+    }
+
+    /// Returns the number of lanes.
+    pub fn lanes(&self) -> usize {
+        self.lanes.len()
+    }
+
+    /// Appends an operation for `lane`.
+    #[inline]
+    pub fn op<'b>(&mut self, lane: u16, head: OpHead, args: impl IntoIterator<Item = &'b [u8]>) {
+        self.lanes[usize::from(lane)].batch.push(head, args);
+        self.order.push(lane);
+    }
+
+    /// Appends all operations of `batch` for `lane`.
+    pub fn ops(&mut self, lane: u16, batch: &Batch) {
+        for op in batch.iter() {
+            self.lanes[usize::from(lane)].batch.push_op(&op);
+            self.order.push(lane);
+        }
+    }
+
+    /// Returns the buffer to which the caller appends the next command's reply if it can answer
+    /// immediately.
+    #[inline]
+    pub fn immediate(&mut self) -> &mut Vec<u8> {
+        &mut self.immediate.bytes
+    }
+
+    /// Appends a command whose reply has been written to [`InFlight::immediate`], and returns that reply.
+    #[inline]
+    pub fn end_immediate(&mut self) -> &[u8] {
+        self.immediate.end();
+        self.order.push(IMMEDIATE);
+        self.immediate.get(self.immediate.len() - 1)
+    }
+
+    /// Discards the bytes written to [`InFlight::immediate`] since the last finished reply.
+    pub fn discard_immediate(&mut self) {
+        self.immediate.discard_partial();
+    }
+
+    /// Appends a transaction. Transactions are numbered from 0.
+    pub fn push_transaction(&mut self) {
+        self.transactions.push(self.order.len() as u32);
+        self.order.push(TRANSACTION);
+    }
+
+    /// Appends a transaction that may access keys that it does not name, and so must run
+    /// exclusively.
+    pub fn push_exclusive_transaction(&mut self) {
+        self.exclusive.push(self.transactions.len() as u32);
+        self.push_transaction();
+    }
+
+    /// Suppresses the reply to the last command.
+    #[inline]
+    pub fn mute_last(&mut self) {
+        if let Some(last) = self.order.last_mut() {
+            *last |= MUTE;
+            self.has_mute = true;
+        }
+    }
+
+    /// Closes the group and computes the dependencies between its commands. `keys` appends the key
+    /// hashes of the transaction with the given number.
+    pub fn seal<M: StateMachine>(
+        &mut self,
+        hasher: KeyHasher,
+        keys: impl Fn(usize, &mut Vec<u64>),
+    ) {
+        if self.transactions.is_empty() {
+            let with_ops = self.lanes.iter_mut().filter(|lane| !lane.batch.is_empty());
+            with_ops.for_each(|lane| lane.is_fresh = true);
+            return;
+        }
+        let (pipeline, numbers) =
+            (Pipeline::with_capacity(self.len()), Vec::with_capacity(self.len()));
+        let mut gate = Box::new(DependencyOrder { pipeline, numbers });
+        let (mut spreads, mut named) = (0, Vec::new());
+        for (place, turn) in self.order.iter().enumerate() {
+            match turn & !MUTE {
+                IMMEDIATE => {
+                    gate.pipeline.push(None, []);
+                    gate.numbers.push(0);
+                }
+                TRANSACTION => {
+                    if self.exclusive.contains(&(spreads as u32)) {
+                        gate.pipeline.push_exclusive(None);
+                    } else {
+                        keys(spreads, &mut named);
+                        gate.pipeline.push(None, named.drain(..));
+                    }
+                    gate.numbers.push(spreads as u32);
+                    spreads += 1;
+                }
+                lane => {
+                    let of = &mut self.lanes[usize::from(lane)];
+                    let number = of.places.len();
+                    let op = of.batch.op(number);
+                    match M::scope(op.head.code) {
+                        Scope::Keys => {
+                            op_keys::<M>(&op, hasher, &mut named);
+                            gate.pipeline.push(Some(lane), named.drain(..));
+                        }
+                        Scope::Partition | Scope::PartitionRead => {
+                            gate.pipeline.push_exclusive(Some(lane));
+                        }
+                    }
+                    of.places.push(place as u32);
+                    gate.numbers.push(number as u32);
+                }
+            }
+        }
+        self.dependencies = Some(gate);
+    }
+
+    /// Starts every command that may start. Returns the numbers of the transactions that the caller
+    /// must begin.
+    pub fn start(&mut self) -> Vec<u32> {
+        let mut begun = Vec::new();
+        let is_full = self.is_full();
+        let Some(gate) = &mut self.dependencies else { return begun };
+        while let Some(command) = gate.pipeline.next() {
+            let turn = self.order[command as usize] & !MUTE;
+            // An immediate reply needs no more memory, and may already have been collected.
+            if is_full && turn != IMMEDIATE && command as usize != self.next_reply {
+                break;
+            }
+            gate.pipeline.start(command);
+            let number = gate.numbers[command as usize];
+            match turn {
+                IMMEDIATE => gate.pipeline.end(command),
+                TRANSACTION => begun.push(number),
+                lane => {
+                    self.lanes[usize::from(lane)].queue.insert(number);
+                }
+            }
+        }
+        begun
+    }
+
+    /// Returns whether the buffered replies exceed the limit.
+    fn is_full(&self) -> bool {
+        self.buffered > self.buffered_max
+    }
+
+    /// Returns the next batch for `lane`, with an empty buffer for its replies. Returns `None` if
+    /// the lane has a batch in flight or nothing to send.
+    #[inline]
+    pub fn send(&mut self, lane: usize) -> Option<(Batch, Replies)> {
+        let of = &mut self.lanes[lane];
+        if of.is_fresh {
+            of.is_fresh = false;
+            (of.is_whole, of.is_in_flight) = (true, true);
+            return Some((std::mem::take(&mut of.batch), std::mem::take(&mut of.received)));
+        }
+        if of.is_in_flight || of.queue.is_empty() {
+            return None;
+        }
+        self.send_some(lane)
+    }
+
+    fn send_some(&mut self, lane: usize) -> Option<(Batch, Replies)> {
+        let is_full = self.is_full();
+        let of = &mut self.lanes[lane];
+        of.park();
+        if is_full {
+            let awaited = self.order[self.next_reply..].iter();
+            let awaited = awaited.take_while(|turn| usize::from(**turn & !MUTE) == lane).count();
+            for number in of.next..of.next + awaited as u32 {
+                if !of.queue.remove(&number) {
+                    break;
+                }
+                of.sent.push(number);
+            }
+        } else {
+            of.sent.extend(&of.queue);
+            of.queue.clear();
+        }
+        if of.sent.is_empty() {
+            return None;
+        }
+        of.is_in_flight = true;
+        let mut batch = Batch::new();
+        of.sent.iter().for_each(|number| batch.push_op(&of.batch.op(*number as usize)));
+        Some((batch, std::mem::take(&mut of.received)))
+    }
+
+    /// Returns whether `lane` has a batch in flight.
+    #[inline]
+    pub fn is_in_flight(&self, lane: usize) -> bool {
+        self.lanes[lane].is_in_flight
+    }
+
+    /// Returns the lane whose response is required for progress, or `None` if any response may
+    /// allow progress.
+    #[inline]
+    pub fn awaited(&self) -> Option<usize> {
+        match (&self.dependencies, self.order.get(self.next_reply)) {
+            (None, Some(turn)) => Some(usize::from(turn & !MUTE)),
+            _ => None,
+        }
+    }
+
+    /// Completes the in-flight batch of `lane` with its replies. Returns `true` if some operations
+    /// were not executed and have been queued again.
+    #[inline]
+    pub fn complete_batch(&mut self, lane: usize, batch: Batch, replies: Replies) -> bool {
+        let of = &mut self.lanes[lane];
+        of.is_in_flight = false;
+        self.buffered += replies.bytes.len();
+        let asked = batch.len();
+        if of.is_whole {
+            of.batch = batch;
+        }
+        (of.received, of.cursor) = (replies, 0);
+        let is_answered = of.received.len() == asked
+            && of.received.deferred.is_empty()
+            && of.received.not_leader.is_empty();
+        if !is_answered || self.dependencies.is_some() {
+            self.record_results(lane, asked);
+        }
+        !is_answered
+    }
+
+    /// Marks the answered operations of the last batch as finished and requeues the rest.
+    fn record_results(&mut self, lane: usize, asked: usize) {
+        let of = &mut self.lanes[lane];
+        for index in 0..asked {
+            let number = if of.is_whole { index as u32 } else { of.sent[index] };
+            match of.received.result(index) {
+                OpResult::Answered(_) => {
+                    if let Some(gate) = &mut self.dependencies {
+                        gate.pipeline.end(of.places[number as usize]);
+                    }
+                }
+                OpResult::NotLeader | OpResult::Deferred => {
+                    of.queue.insert(number);
+                }
+            }
+        }
+    }
+
+    /// Records the reply of a started transaction.
+    pub fn end(&mut self, number: u32, reply: Vec<u8>) {
+        self.buffered += reply.len();
+        if let Some(gate) = &mut self.dependencies {
+            gate.pipeline.end(self.transactions[number as usize]);
+        }
+        self.ended.insert(number, reply);
+    }
+
+    /// Passes the replies that are due to `give`, in order. Each comes with its command's position
+    /// and whether the client wants it.
+    pub fn collect(&mut self, mut give: impl FnMut(usize, &[u8], bool)) {
+        while let Some(&turn) = self.order.get(self.next_reply) {
+            let (place, is_wanted) = (self.next_reply, turn & MUTE == 0);
+            match turn & !MUTE {
+                IMMEDIATE => {
+                    give(place, self.immediate.get(self.next_immediate), is_wanted);
+                    self.next_immediate += 1;
+                }
+                TRANSACTION => {
+                    let Some(reply) = self.ended.remove(&self.next_transaction) else { return };
+                    give(place, &reply, is_wanted);
+                    self.buffered -= reply.len();
+                    self.next_transaction += 1;
+                }
+                lane => {
+                    let lane = &mut self.lanes[usize::from(lane)];
+                    match lane.take_next(|reply| give(place, reply, is_wanted)) {
+                        Some(bytes) => self.buffered -= bytes,
+                        None => return,
+                    }
+                }
+            }
+            self.next_reply += 1;
+        }
+    }
+
+    /// Appends the replies that are due to `out`, skipping suppressed replies.
+    #[inline]
+    pub fn collect_into(&mut self, out: &mut Vec<u8>) {
+        if out.is_empty() && self.swap_whole(out) {
+            return;
+        }
+        self.collect(|_, reply, is_wanted| {
+            if is_wanted {
+                out.extend_from_slice(reply);
+            }
+        });
+    }
+
+    /// If one lane holds the replies to all commands, swaps its buffer into `out` to avoid a copy
+    /// and returns `true`.
+    #[inline]
+    fn swap_whole(&mut self, out: &mut Vec<u8>) -> bool {
+        if self.next_reply > 0 || self.has_mute {
+            return false;
+        }
+        let Some(of) = self.order.first().and_then(|lane| self.lanes.get_mut(usize::from(*lane)))
+        else {
+            return false;
+        };
+        if of.received.len() != self.order.len()
+            || !of.received.deferred.is_empty()
+            || !of.received.not_leader.is_empty()
+        {
+            return false;
+        }
+        std::mem::swap(out, &mut of.received.bytes);
+        (self.next_reply, self.buffered) = (self.order.len(), 0);
+        true
+    }
+
+    /// Returns whether every reply has been collected.
+    #[inline]
+    pub fn is_done(&self) -> bool {
+        self.next_reply == self.order.len()
+    }
+
+    /// Removes all commands.
+    #[inline]
+    pub fn clear(&mut self) {
+        self.order.clear();
+        if !self.immediate.is_empty() {
+            self.immediate.clear();
+            if self.immediate.bytes.capacity() > KEEP_BYTES_MAX {
+                self.immediate = Replies::default();
+            }
+        }
+        for lane in &mut self.lanes {
+            if !lane.batch.is_empty() {
+                lane.clear();
+            }
+        }
+        (self.next_reply, self.next_immediate, self.next_transaction, self.buffered) = (0, 0, 0, 0);
+        self.has_mute = false;
+        if self.dependencies.take().is_some() {
+            self.ended.clear();
+            self.transactions.clear();
+            self.exclusive.clear();
+        }
+    }
+}
+
+impl FlightLane {
+    /// Passes the reply to the lane's next operation to `give` and returns its length. Returns
+    /// `None` if the reply has not arrived.
+    #[inline]
+    fn take_next(&mut self, give: impl FnOnce(&[u8])) -> Option<usize> {
+        if self.received.is_empty() && self.parked.is_empty() {
+            return None;
+        }
+        if !self.is_whole {
+            while self.sent.get(self.cursor).is_some_and(|number| *number < self.next) {
+                self.cursor += 1;
+            }
+        }
+        let is_here = match self.is_whole {
+            true => true,
+            false => self.sent.get(self.cursor) == Some(&self.next),
+        };
+        let bytes = match self.received.result(self.cursor) {
+            OpResult::Answered(reply) if is_here => {
+                give(reply);
+                self.cursor += 1;
+                reply.len()
+            }
+            _ => {
+                let reply = self.parked.remove(&self.next)?;
+                give(&reply);
+                reply.len()
+            }
+        };
+        self.next += 1;
+        Some(bytes)
+    }
+
+    /// Moves the uncollected replies to `parked`, so that the reply buffer can be reused for the
+    /// next batch.
+    fn park(&mut self) {
+        for index in self.cursor..self.received.len() {
+            let number = if self.is_whole { index as u32 } else { self.sent[index] };
+            if let OpResult::Answered(reply) = self.received.result(index)
+                && number >= self.next
+            {
+                self.parked.insert(number, SmallVec::from_slice(reply));
+            }
+        }
+        self.received.clear();
+        self.sent.clear();
+        (self.is_whole, self.cursor) = (false, 0);
+    }
+
+    fn clear(&mut self) {
+        self.batch.clear();
+        self.received.clear();
+        if self.batch.capacity() > KEEP_BYTES_MAX {
+            self.batch = Batch::new();
+        }
+        if self.received.bytes.capacity() > KEEP_BYTES_MAX {
+            self.received = Replies::default();
+        }
+        if !self.is_whole || !self.places.is_empty() {
+            self.places.clear();
+            self.queue.clear();
+            self.sent.clear();
+            self.parked.clear();
+        }
+        (self.is_fresh, self.is_whole, self.is_in_flight) = (false, false, false);
+        (self.cursor, self.next) = (0, 0);
+    }
+}
+
+#[cfg(test)]
+mod tests;

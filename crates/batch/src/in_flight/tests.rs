@@ -1,0 +1,380 @@
+use super::*;
+use crate::OpCode;
+use crate::refusal::Refusal;
+use proptest::prelude::*;
+use quorate_base::ids::{Millis, PartitionId};
+use quorate_store::tables::{Access, Tables};
+use std::collections::VecDeque;
+
+/// A state machine whose operations name one key each.
+struct Toy;
+
+impl StateMachine for Toy {
+    fn knows(_: OpCode) -> bool {
+        true
+    }
+
+    fn access(_: OpCode) -> Access {
+        Access::Write
+    }
+
+    fn scope(code: OpCode) -> Scope {
+        if code == ALONE { Scope::Partition } else { Scope::Keys }
+    }
+
+    fn keys(op: &Op<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {
+        visit(TableIndex::default(), op.args.get(0));
+    }
+
+    fn run(_: &Op<'_>, _: &mut Tables, _: Millis, _: &mut Vec<u8>) {}
+
+    fn refuse(_: &Refusal, _: &mut Vec<u8>) {}
+}
+
+const ALONE: OpCode = OpCode(1);
+const LANES: usize = 3;
+const HELD_MAX: usize = 64;
+
+/// A command as the client sent it.
+#[derive(Clone, Debug)]
+enum Sent {
+    /// An operation on one key, which determines the lane.
+    Op(u8),
+    /// An operation on all keys of a lane.
+    Whole(u16),
+    Immediate,
+    Transaction(Vec<u8>),
+}
+
+impl Sent {
+    fn overlaps(&self, other: &Sent) -> bool {
+        match (self, other) {
+            (Sent::Immediate, _) | (_, Sent::Immediate) => false,
+            (Sent::Op(one), Sent::Op(other)) => one == other,
+            (Sent::Op(key), Sent::Transaction(keys)) | (Sent::Transaction(keys), Sent::Op(key)) => {
+                keys.contains(key)
+            }
+            (Sent::Transaction(one), Sent::Transaction(other)) => {
+                one.iter().any(|key| other.contains(key))
+            }
+            (Sent::Whole(_), Sent::Transaction(_)) | (Sent::Transaction(_), Sent::Whole(_)) => true,
+            (Sent::Op(key), Sent::Whole(lane)) | (Sent::Whole(lane), Sent::Op(key)) => {
+                lane_of(*key) == *lane
+            }
+            (Sent::Whole(one), Sent::Whole(other)) => one == other,
+        }
+    }
+}
+
+fn lane_of(key: u8) -> u16 {
+    u16::from(key) % LANES as u16
+}
+
+fn sent(has_spreads: bool) -> impl Strategy<Value = Sent> {
+    let spread = prop::collection::vec(0..8u8, 1..4).prop_map(Sent::Transaction);
+    let whole = (0..LANES as u16).prop_map(Sent::Whole);
+    let rare = if has_spreads { 1 } else { 0 };
+    prop_oneof![
+        8 => (0..8u8).prop_map(Sent::Op),
+        1 => Just(Sent::Immediate),
+        2 * rare => spread,
+        1 => whole,
+    ]
+}
+
+/// One step of the simulated environment: the in-flight request to answer, the number of trailing
+/// operations that may be deferred, and the size of each reply.
+#[derive(Clone, Copy, Debug)]
+struct Turn {
+    which: usize,
+    left: usize,
+    bytes: usize,
+}
+
+fn turn() -> impl Strategy<Value = Turn> {
+    let left = prop_oneof![3 => Just(0), 1 => 1..4usize];
+    (0..8usize, left, 0..60usize).prop_map(|(which, left, bytes)| Turn { which, left, bytes })
+}
+
+enum OutstandingRequest {
+    Batch(usize, Batch, Replies),
+    Spread(u32),
+}
+
+struct FlightHarness {
+    flight: InFlight,
+    sent: Vec<Sent>,
+    under: VecDeque<OutstandingRequest>,
+    /// The time at which each command was executed.
+    executed: Vec<Option<usize>>,
+    begun: Vec<Option<usize>>,
+    said: Vec<Vec<u8>>,
+    clock: usize,
+    most_held: usize,
+}
+
+impl FlightHarness {
+    fn new(sent: Vec<Sent>, mutes: &[bool]) -> FlightHarness {
+        let hasher = KeyHasher::new(1);
+        let mut flight = InFlight::new(LANES, HELD_MAX);
+        let head = |code| OpHead {
+            code,
+            partition: PartitionId(0),
+            table: TableIndex::default(),
+            resp3: false,
+            hash: 0,
+        };
+        for (place, sent) in sent.iter().enumerate() {
+            // Pass the command's position as an argument, so that the simulated destination can
+            // identify it.
+            let name = (place as u32).to_le_bytes();
+            match sent {
+                Sent::Op(key) => {
+                    flight.op(lane_of(*key), head(OpCode(0)), [[*key].as_slice(), &name]);
+                }
+                Sent::Whole(lane) => flight.op(*lane, head(ALONE), [b"".as_slice(), &name]),
+                Sent::Immediate => {
+                    flight.immediate().extend_from_slice(format!("own {place}").as_bytes());
+                    flight.end_immediate();
+                }
+                Sent::Transaction(_) => flight.push_transaction(),
+            }
+            if mutes.get(place) == Some(&true) {
+                flight.mute_last();
+            }
+        }
+        let spreads: Vec<&Vec<u8>> = sent
+            .iter()
+            .filter_map(|one| match one {
+                Sent::Transaction(keys) => Some(keys),
+                _ => None,
+            })
+            .collect();
+        flight.seal::<Toy>(hasher, |number, keys| {
+            let known = |key: &u8| pipeline_key(hasher, TableIndex::default(), &[*key]);
+            keys.extend(spreads[number].iter().map(known));
+        });
+        let count = sent.len();
+        FlightHarness {
+            flight,
+            sent,
+            under: VecDeque::new(),
+            executed: vec![None; count],
+            begun: vec![None; count],
+            said: vec![Vec::new(); count],
+            clock: 0,
+            most_held: 0,
+        }
+    }
+
+    fn place_of_spread(&self, number: u32) -> usize {
+        let places =
+            (0..self.sent.len()).filter(|at| matches!(self.sent[*at], Sent::Transaction(_)));
+        places.collect::<Vec<_>>()[number as usize]
+    }
+
+    /// Asserts that every earlier overlapping command has been executed or precedes this command in
+    /// the same batch.
+    fn check_begin(&self, place: usize, beside: &[usize]) {
+        for earlier in 0..place {
+            if self.sent[earlier].overlaps(&self.sent[place]) {
+                let is_over = self.executed[earlier].is_some() || beside.contains(&earlier);
+                assert!(is_over, "{place} began before the end of {earlier}");
+            }
+        }
+    }
+
+    fn start(&mut self) {
+        for number in self.flight.start() {
+            let place = self.place_of_spread(number);
+            self.check_begin(place, &[]);
+            self.begun[place] = Some(self.clock);
+            self.under.push_back(OutstandingRequest::Spread(number));
+        }
+        for lane in 0..LANES {
+            let Some((batch, replies)) = self.flight.send(lane) else { continue };
+            assert!(replies.is_empty() && !batch.is_empty());
+            let mut beside = Vec::new();
+            for op in batch.iter() {
+                let place = place_of(&op);
+                assert_eq!(self.executed[place], None, "{place} is asked again");
+                self.check_begin(place, &beside);
+                beside.push(place);
+            }
+            self.under.push_back(OutstandingRequest::Batch(lane, batch, replies));
+        }
+    }
+
+    fn answer(&mut self, turn: Turn) {
+        let Some(under) = self.under.remove(turn.which % self.under.len()) else { return };
+        self.clock += 1;
+        match under {
+            OutstandingRequest::Spread(number) => {
+                let place = self.place_of_spread(number);
+                self.executed[place] = Some(self.clock);
+                self.said[place] = vec![place as u8; turn.bytes];
+                self.flight.end(number, self.said[place].clone());
+            }
+            OutstandingRequest::Batch(lane, batch, mut replies) => {
+                // From `first` onwards, defer every second operation and any operation that
+                // overlaps a deferred one.
+                let first = batch.len().saturating_sub(turn.left);
+                let (mut left, mut answers) = (Vec::new(), Vec::new());
+                for (index, op) in batch.iter().enumerate() {
+                    let place = place_of(&op);
+                    let overlaps = |at: &usize| self.sent[*at].overlaps(&self.sent[place]);
+                    if (index >= first && index % 2 == first % 2) || left.iter().any(overlaps) {
+                        left.push(place);
+                        answers.push(None);
+                        continue;
+                    }
+                    self.executed[place] = Some(self.clock);
+                    self.said[place] = vec![place as u8; turn.bytes];
+                    answers.push(Some(self.said[place].clone()));
+                }
+                let parts = answers
+                    .iter()
+                    .map(|answer| answer.as_deref().map_or(OpResult::Deferred, OpResult::Answered));
+                let gathered = Replies::gather(parts, |_, _| {});
+                replies.clone_from(&gathered);
+                assert_eq!(self.flight.complete_batch(lane, batch, replies), !left.is_empty());
+            }
+        }
+        self.most_held = self.most_held.max(self.flight.buffered);
+    }
+}
+
+fn place_of(op: &Op<'_>) -> usize {
+    u32::from_le_bytes(op.args.get(1).try_into().unwrap()) as usize
+}
+
+fn journey(sent: Vec<Sent>, mutes: Vec<bool>, turns: Vec<Turn>, into: bool) {
+    let mut journey = FlightHarness::new(sent, &mutes);
+    let mut turns = turns.into_iter().cycle();
+    let (mut collected, mut out) = (0, Vec::new());
+    let mut in_order = Vec::new();
+    loop {
+        if into {
+            journey.flight.collect_into(&mut out);
+        } else {
+            journey.flight.collect(|place, reply, is_wanted| {
+                assert_eq!(place, collected, "replies come in the order of the commands");
+                assert_eq!(is_wanted, mutes.get(place) != Some(&true));
+                collected += 1;
+                in_order.push(reply.to_vec());
+            });
+        }
+        if journey.flight.is_done() {
+            break;
+        }
+        journey.start();
+        // The awaited lane, if there is one, must have a batch in flight.
+        let helps = |under: &OutstandingRequest| match (journey.flight.awaited(), under) {
+            (None, _) => true,
+            (Some(lane), OutstandingRequest::Batch(away, ..)) => lane == *away,
+            (Some(_), OutstandingRequest::Spread(_)) => false,
+        };
+        assert!(journey.under.iter().any(helps), "nothing is away and not all is answered");
+        let turn = turns.next().unwrap();
+        journey.answer(turn);
+    }
+    let wanted = |place: &usize| mutes.get(*place) != Some(&true);
+    let expected = |place: usize| match journey.sent[place] {
+        Sent::Immediate => format!("own {place}").into_bytes(),
+        _ => journey.said[place].clone(),
+    };
+    let places = 0..journey.sent.len();
+    if into {
+        let expected: Vec<u8> = places.filter(wanted).flat_map(expected).collect();
+        assert_eq!(out, expected);
+    } else {
+        assert_eq!(in_order, places.map(expected).collect::<Vec<_>>());
+    }
+    // Each lane and each transaction may deliver one more response while an earlier reply is
+    // outstanding.
+    let once = 60 * journey.sent.len();
+    assert!(journey.most_held <= HELD_MAX + once, "{} bytes are held", journey.most_held);
+    assert_eq!(journey.flight.buffered, 0);
+    journey.flight.clear();
+    assert!(journey.flight.is_empty() && journey.flight.is_done());
+}
+
+fn scenarios(has_spreads: bool) -> impl Strategy<Value = (Vec<Sent>, Vec<bool>, Vec<Turn>, bool)> {
+    let mutes = prop_oneof![
+        2 => Just(Vec::new()),
+        1 => prop::collection::vec(prop::bool::weighted(0.2), 24),
+    ];
+    let sent = prop::collection::vec(sent(has_spreads), 1..24);
+    // Include a step that defers nothing, or the test might never terminate.
+    let turns = prop::collection::vec(turn(), 1..24).prop_map(|mut turns| {
+        turns.push(Turn { which: 0, left: 0, bytes: 1 });
+        turns
+    });
+    (sent, mutes, turns, prop::bool::ANY)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 3000, failure_persistence: None, ..ProptestConfig::default() })]
+
+    /// For any response order and any deferrals, each command is executed once, after the earlier
+    /// commands that it overlaps with, and the replies are returned in order.
+    #[test]
+    fn operations_are_executed_once_and_answered_in_order((sent, mutes, turns, into) in scenarios(false)) {
+        journey(sent, mutes, turns, into);
+    }
+
+    /// The same property holds when transactions are mixed in.
+    #[test]
+    fn transactions_keep_their_place_among_operations((sent, mutes, turns, into) in scenarios(true)) {
+        journey(sent, mutes, turns, into);
+    }
+}
+
+/// Completes a lane's batch. `bytes` has the reply size of each operation, or `None` to defer it.
+fn reply(flight: &mut InFlight, lane: usize, batch: Batch, bytes: &[Option<usize>]) {
+    let answers: Vec<Option<Vec<u8>>> =
+        bytes.iter().map(|bytes| bytes.map(|bytes| vec![b'.'; bytes])).collect();
+    let parts = answers
+        .iter()
+        .map(|answer| answer.as_deref().map_or(OpResult::Deferred, OpResult::Answered));
+    let replies = Replies::gather(parts, |_, _| {});
+    flight.complete_batch(lane, batch, replies);
+}
+
+#[test]
+fn single_lane_replies_are_not_copied() {
+    let mut journey = FlightHarness::new(vec![Sent::Op(1), Sent::Op(4), Sent::Op(1)], &[]);
+    let (batch, mut replies) = journey.flight.send(1).unwrap();
+    [b"one".as_slice(), b"two", b"three"].iter().for_each(|reply| replies.push(reply));
+    let lies_at = replies.bytes.as_ptr();
+    journey.flight.complete_batch(1, batch, replies);
+    let mut out = Vec::new();
+    journey.flight.collect_into(&mut out);
+    assert_eq!((out.as_slice(), out.as_ptr()), (b"onetwothree".as_slice(), lies_at));
+    assert!(journey.flight.is_done());
+}
+
+#[test]
+fn full_buffer_resends_only_blocking_operations() {
+    // Lane 1 defers its operations, while the replies of lanes 0 and 2 exceed the buffer limit.
+    let mut journey = FlightHarness::new([1, 0, 4, 2, 7].map(Sent::Op).to_vec(), &[]);
+    let flight = &mut journey.flight;
+    let mut batches: Vec<Batch> = (0..LANES).map(|lane| flight.send(lane).unwrap().0).collect();
+    reply(flight, 2, batches.remove(2), &[Some(HELD_MAX + 1)]);
+    reply(flight, 1, batches.remove(1), &[None, None, None]);
+    reply(flight, 0, batches.remove(0), &[Some(1)]);
+    flight.collect(|place, _, _| panic!("{place} has its turn behind one that is not answered"));
+    let (batch, _) = flight.send(1).unwrap();
+    assert_eq!(batch.iter().map(|op| place_of(&op)).collect::<Vec<_>>(), [0]);
+    reply(flight, 1, batch, &[Some(1)]);
+    let mut left = Vec::new();
+    flight.collect(|place, _, _| left.push(place));
+    assert_eq!(left, [0, 1]);
+    assert_eq!(flight.awaited(), Some(1));
+    let (batch, _) = flight.send(1).unwrap();
+    assert_eq!(batch.iter().map(|op| place_of(&op)).collect::<Vec<_>>(), [2], "much still waits");
+    reply(flight, 1, batch, &[Some(1)]);
+    flight.collect(|place, _, _| left.push(place));
+    assert_eq!(left, [0, 1, 2, 3]);
+    assert_eq!(flight.send(1).unwrap().0.len(), 1);
+}

@@ -1,0 +1,206 @@
+//! Leadership: campaigning, transferring leadership, and stepping down after a disk stall or the
+//! loss of a quorum.
+
+use super::rules::{GroupRule, enabled};
+use super::{Group, ReplicaId};
+use quorate_base::ids::NodeId;
+use raft::StateRole;
+
+impl Group {
+    /// Starts an election immediately. Used for the designated first leader of a new group, and for
+    /// a group's only voter.
+    ///
+    /// Does nothing while the follower lease is active, or while this replica is already a
+    /// candidate waiting for votes.
+    pub fn campaign(&mut self) {
+        if matches!(self.raw.raft.state, StateRole::Leader | StateRole::Candidate)
+            || !self.raw.raft.promotable()
+            || !self.may_campaign()
+        {
+            return;
+        }
+        if let Err(e) = self.raw.campaign() {
+            ::log::debug!(target: "raft", "replica {} cannot stand for election: {e}", self.id);
+        }
+        self.after_raft_call();
+    }
+
+    /// Reports that the process on `node` is certainly dead. If it hosted this replica's current
+    /// leader, releases the follower lease and returns `true`. This replica may then vote or
+    /// campaign immediately.
+    ///
+    /// # Why this is safe
+    ///
+    /// The follower lease protects reads served under the leader's lease, so an early vote is
+    /// harmful only if the leader's process still serves reads. The caller must have both of these
+    /// proofs that it does not:
+    ///
+    /// 1. The remote side closed its streams to this node, and all their data was read.
+    /// 2. Afterwards, nothing was listening on the address that the process listens on for its
+    ///    whole lifetime.
+    ///
+    /// Silence, a reset or a timeout is no proof. Neither is a refused connection alone, because a
+    /// firewall can refuse on behalf of a live process. Each voter needs its own proof; voters
+    /// without one keep their follower leases.
+    ///
+    /// Earlier leaders need no protection, because the current leader's election shows that their
+    /// leases had ended. A restarted process on the node must win an election before it has a
+    /// lease.
+    pub fn leader_is_dead(&mut self, node: NodeId) -> bool {
+        let leader = self.leader().filter(|leader| leader.node() == node && *leader != self.id);
+        if leader.is_none() || self.raw.raft.state != StateRole::Follower {
+            return false;
+        }
+        self.follower_lease.release();
+        // The raft crate also rejects votes while it has a recently active leader.
+        self.raw.raft.leader_id = 0;
+        true
+    }
+
+    /// Reports that the process on `node` is alive but unresponsive during a long operation.
+    ///
+    /// A follower whose leader is on `node` restarts its election timer. A leader marks the
+    /// replicas on `node` as active. Waiting longer is always safe, so no lease depends on this
+    /// call.
+    pub fn node_is_busy(&mut self, node: NodeId) {
+        let leader = self.leader();
+        let raft = &mut self.raw.raft;
+        match raft.state {
+            StateRole::Follower if leader.is_some_and(|leader| leader.node() == node) => {
+                raft.election_elapsed = 0;
+            }
+            StateRole::Leader => {
+                let of_node = |(id, _): &(&u64, &mut _)| ReplicaId(**id).node() == node;
+                let replicas = raft.mut_prs().iter_mut().filter(of_node);
+                replicas.for_each(|(_, progress)| progress.recent_active = true);
+            }
+            _ => {}
+        }
+    }
+
+    /// Restarts the timeout after which the disk counts as hung, because the disk is busy with a large
+    /// write.
+    pub fn disk_is_busy(&mut self) {
+        let now = self.ticks.count();
+        self.held.iter_mut().for_each(|held| held.since = now);
+    }
+
+    /// Starts a leadership transfer to the voter `to`, which campaigns once it has the whole log.
+    /// Returns whether the transfer started.
+    ///
+    /// Proposals and the lease are suspended until the transfer completes or an election timeout
+    /// passes. Once `MsgTimeoutNow` has been sent, the lease stays disabled for the rest of the
+    /// term.
+    pub fn transfer(&mut self, to: ReplicaId) -> bool {
+        let leads = self.raw.raft.state == StateRole::Leader;
+        // Outgoing voters of a joint configuration are excluded, because they no longer exist.
+        if !leads || to == self.id || !self.latest_members().voters.contains(&to) {
+            return false;
+        }
+        if enabled(GroupRule::TransferEndsLease) {
+            self.lease.pause();
+        }
+        self.raw.transfer_leader(to.0);
+        self.after_raft_call();
+        true
+    }
+
+    /// Steps down because a quorum is not responding. Returns whether this replica was the leader.
+    ///
+    /// Such a leader can neither confirm reads nor commit writes, yet its heartbeats would keep
+    /// renewing the follower leases of the replicas that receive them. The most up-to-date voter is
+    /// sent `MsgTimeoutNow`, so that it campaigns immediately.
+    ///
+    /// The leader lease ends first, so that votes cast despite a follower lease are safe.
+    pub fn resign(&mut self) -> bool {
+        if self.raw.raft.state != StateRole::Leader {
+            return false;
+        }
+        if enabled(GroupRule::TransferEndsLease) {
+            self.lease.hand_over();
+        }
+        let others = self.progress().into_iter().filter(|one| one.id != self.id);
+        let transferee = others.filter(|one| self.latest_members().votes(one.id));
+        let transferee = transferee.max_by_key(|one| (!one.awaits_snapshot, one.matched));
+        let raft = &mut self.raw.raft;
+        if let Some(transferee) = transferee {
+            raft.send_timeout_now(transferee.id.0);
+        }
+        raft.become_follower(raft.term, 0);
+        self.after_raft_call();
+        true
+    }
+
+    /// Returns whether a leadership transfer is in progress.
+    pub fn is_transferring(&self) -> bool {
+        self.raw.raft.lead_transferee.is_some()
+    }
+
+    /// Returns the shortest election timeout, in ms.
+    pub fn election_timeout_ms(&self) -> u64 {
+        self.election_ticks as u64 * self.ticks.interval_ms()
+    }
+
+    /// Returns whether a disk write has been pending for an election timeout. The time is measured
+    /// in ticks, so that a process pause does not count as a stall.
+    pub(crate) fn is_disk_stalled(&self) -> bool {
+        let oldest = self.held.iter().find(|held| held.has_writes);
+        oldest
+            .is_some_and(|held| self.ticks.count().wrapping_sub(held.since) >= self.election_ticks)
+    }
+
+    /// Gives up leadership if only this replica's disk has stalled: the followers have committed an
+    /// entry, and a local write has been pending for an election timeout. Returns whether there may
+    /// be new output.
+    ///
+    /// The leader first transfers leadership to the most up-to-date active voter. If that fails
+    /// within another election timeout, the leader steps down and the followers hold an election.
+    /// If the followers' disks are equally slow, the leader stays, because a new one would be no
+    /// faster.
+    pub(super) fn step_down_if_disk_stalled(&mut self) -> bool {
+        let log = &self.raw.raft.raft_log;
+        let leads = self.raw.raft.state == StateRole::Leader;
+        let hangs = self.is_disk_stalled() && enabled(GroupRule::StalledLeaderStepsDown);
+        if !leads || log.committed <= log.persisted || !hangs {
+            self.stall_transfer_attempted = false;
+            return false;
+        }
+        if self.is_transferring() {
+            return false;
+        }
+        let others = self.progress().into_iter().filter(|one| one.id != self.id && one.is_active);
+        let voters = others.filter(|one| self.latest_members().votes(one.id));
+        let best = voters.max_by_key(|one| one.matched).map(|one| one.id);
+        if !std::mem::replace(&mut self.stall_transfer_attempted, true)
+            && let Some(to) = best
+            && self.transfer(to)
+        {
+            ::log::warn!(target: "raft", "replica {}: its disk hangs, replica {to} is asked to lead", self.id);
+            return true;
+        }
+        ::log::warn!(target: "raft", "replica {}: its disk hangs, it stops leading", self.id);
+        self.lease.revoke();
+        let term = self.raw.raft.term;
+        self.raw.raft.become_follower(term, 0);
+        self.after_raft_call();
+        true
+    }
+
+    /// Returns whether this replica may campaign on its own initiative: its follower lease has
+    /// expired, its log is ready, and its disk is not stalled.
+    pub(super) fn may_campaign(&self) -> bool {
+        !self.follower_lease.is_active(self.now.mono)
+            && self.log_allows_campaign()
+            && !self.is_disk_stalled()
+    }
+
+    /// Returns whether the log's state allows a campaign. The raft crate panics in two cases:
+    ///
+    /// - During a snapshot installation, it scans entries that the snapshot replaces.
+    /// - A single voter wins immediately, and the crate asserts that the whole log is already
+    ///   persisted.
+    pub(super) fn log_allows_campaign(&self) -> bool {
+        let installs = self.held.iter().any(|held| held.snapshot.is_some());
+        !installs && (!self.latest_members().is_single_voter() || self.held.is_empty())
+    }
+}

@@ -1,0 +1,289 @@
+//! `Ready` handling: turns the raft crate's output into messages, disk writes, committed entries
+//! and confirmed reads. Messages that depend on a disk write are held until the write is durable.
+
+use super::members;
+use super::output::{
+    Committed, Envelope, IncomingSnapshot, OutgoingSnapshot, Output, Persist, SnapshotMeta,
+};
+use super::recover::write_state;
+use super::rules::{GroupRule, enabled};
+use super::{Group, LeadershipState, Members, ReadIndexTicket, ReplicaId, wire};
+use bytes::Bytes;
+use protobuf::Message as _;
+use quorate_base::ids::Now;
+use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType};
+use raft::{Ready, StateRole};
+
+/// A leader applies entries ahead of its own sync only while its unsynced bytes are at most
+/// `unsynced_bytes_max` divided by this value. Beyond that, clients wait so that the disk can catch
+/// up.
+const APPLY_AHEAD_DIVISOR: u64 = 4;
+
+/// A `Ready` whose messages are held until its writes, and all earlier ones, are durable.
+pub(super) struct HeldReady {
+    pub(super) number: u64,
+    /// The tick count when the writes were issued.
+    pub(super) since: usize,
+    /// The total size of the entries, in bytes.
+    pub(super) bytes: u64,
+    /// Whether this `Ready` has writes of its own. If not, it is queued only to preserve order.
+    pub(super) has_writes: bool,
+    pub(super) messages: Vec<Message>,
+    /// The index of the snapshot being installed, if any.
+    pub(super) snapshot: Option<u64>,
+}
+
+impl Group {
+    /// Appends all pending work to `out`. Call this after any method that changes the group.
+    pub fn drive(&mut self, now: Now, out: &mut Output) {
+        self.advance_clock(now);
+        self.send_deferred_read_index();
+        self.send_released(out);
+        while self.raw.has_ready() {
+            let ready = self.raw.ready();
+            self.handle_ready(ready, out);
+        }
+        self.commit_ahead(out);
+        out.fetches.append(&mut self.fetches.pending);
+        out.wants_snapshot.extend(self.raw.mut_store().take_wanted().into_iter().map(ReplicaId));
+        let change =
+            LeadershipState { role: self.role(), term: self.term(), leader: self.leader() };
+        if change != self.reported_leadership {
+            self.reported_leadership = change;
+            out.changed = Some(change);
+        }
+    }
+
+    /// Returns whether [`Group::drive`] has work to emit.
+    pub fn has_output(&self) -> bool {
+        !self.released.is_empty()
+            || !self.fetches.pending.is_empty()
+            || self.raw.store().has_wanted()
+            || self.raw.has_ready()
+    }
+
+    /// Emits entries that the followers committed before the leader's own sync finished (Ongaro
+    /// 2014, 10.2.1).
+    ///
+    /// The raft crate counts the leader only after it has synced, so these entries are durable on a
+    /// quorum. Emission stops at a membership change, which must wait for the crate.
+    fn commit_ahead(&mut self, out: &mut Output) {
+        let committed = self.commit_index();
+        if committed <= self.emitted_index
+            || self.unsynced_bytes > self.unsynced_bytes_max / APPLY_AHEAD_DIVISOR
+            || !self.is_serving()
+        {
+            return;
+        }
+        for entry in self.raw.store().since(self.emitted_index + 1) {
+            let Entry { index, term, entry_type, .. } = *entry;
+            if index > committed || entry_type != EntryType::EntryNormal {
+                break;
+            }
+            out.committed.push(Committed { index, term, data: entry.data.clone() });
+            self.emitted_index = index;
+        }
+    }
+
+    fn handle_ready(&mut self, mut ready: Ready, out: &mut Output) {
+        let number = ready.number();
+        self.send(ready.take_messages(), out);
+        let mut messages = ready.take_persisted_messages();
+        let mut persist = Persist { number, snapshot: None, state: None, entries: Vec::new() };
+        if !ready.snapshot().is_empty() {
+            persist.snapshot = self.restore(ready.snapshot());
+        }
+        if let Some(state) = ready.hs() {
+            if self.raw.store().state_differs(state) {
+                persist.state = Some(write_state(state));
+            }
+            self.raw.mut_store().set_state(state.clone());
+        }
+        let entries = ready.take_entries();
+        self.raw.mut_store().append(entries, &mut persist.entries);
+        let committed = ready.take_committed_entries();
+        let reads = ready.take_read_states();
+        self.raw.advance_append_async(ready);
+
+        if !enabled(GroupRule::AcknowledgeAfterSync) {
+            self.send(std::mem::take(&mut messages), out);
+        }
+        let has_writes =
+            persist.snapshot.is_some() || persist.state.is_some() || !persist.entries.is_empty();
+        if !has_writes && self.held.is_empty() {
+            self.raw.on_persist_ready(number);
+            self.send(std::mem::take(&mut messages), out);
+        } else {
+            let snapshot = persist.snapshot.as_ref().map(|incoming| incoming.meta.index);
+            let bytes = persist.entries.iter().map(|entry| entry.data.len() as u64).sum();
+            self.unsynced_bytes += bytes;
+            let since = self.ticks.count();
+            self.held.push_back(HeldReady { number, since, bytes, has_writes, messages, snapshot });
+            if has_writes {
+                out.persist.push(persist);
+            }
+        }
+        for read in reads {
+            let ticket = read.request_ctx.as_slice().try_into().map(u64::from_le_bytes);
+            let Ok(ticket) = ticket else { continue };
+            let transferring = self.is_transferring() && enabled(GroupRule::TransferEndsLease);
+            let confirmed = self.lease.confirm(ReadIndexTicket(ticket), self.now, transferring);
+            out.confirmed = confirmed.max(out.confirmed);
+        }
+        for entry in committed {
+            self.raft_emitted_index = entry.index;
+            if entry.index > self.emitted_index {
+                self.emitted_index = entry.index;
+                self.commit(entry, out);
+            }
+        }
+        self.advance_raft_applied();
+        self.after_raft_call();
+    }
+
+    fn restore(&mut self, snapshot: &raft::eraftpb::Snapshot) -> Option<IncomingSnapshot> {
+        let metadata = snapshot.get_metadata();
+        let members = Members::try_from(metadata.get_conf_state());
+        // The configuration was validated when the message arrived.
+        assert!(members.is_ok(), "the group accepted a snapshot of {members:?}");
+        let members = members.ok()?;
+        self.needs_noop_change = false;
+        self.members_ahead.push_back((metadata.index, members.clone()));
+        let meta = SnapshotMeta { index: metadata.index, term: metadata.term, members };
+        let incoming = IncomingSnapshot { meta, token: snapshot.data.clone() };
+        self.raw.mut_store().restore(&incoming);
+        Some(incoming)
+    }
+
+    fn commit(&mut self, entry: Entry, out: &mut Output) {
+        let (index, term) = (entry.index, entry.term);
+        if entry.entry_type == EntryType::EntryNormal {
+            out.committed.push(Committed { index, term, data: entry.data });
+            return;
+        }
+        out.committed.push(Committed { index, term, data: Bytes::new() });
+        self.change_members(&entry, out);
+    }
+
+    /// Applies a committed membership change. An invalid change is a no-op on every replica,
+    /// because validity depends only on the log.
+    fn change_members(&mut self, entry: &Entry, out: &mut Output) {
+        let change = ConfChangeV2::parse_from_bytes(&entry.data).ok();
+        let Some(change) = change.filter(members::is_known) else {
+            ::log::error!(target: "raft", "replica {}: entry {} is no change of members", self.id, entry.index);
+            return;
+        };
+        let members = match self.raw.apply_conf_change(&change) {
+            Ok(state) => Members::try_from(&state),
+            Err(e) => Err(e.to_string()),
+        };
+        let members = match members {
+            Ok(members) => members,
+            Err(e) => {
+                ::log::error!(target: "raft", "replica {}: no change of members at {}: {e}", self.id, entry.index);
+                return;
+            }
+        };
+        let before = self.latest_members();
+        let (voters_changed, changed) = (!members.has_same_voters(before), members != *before);
+        self.needs_noop_change = voters_changed && !members.is_joint();
+        if !changed {
+            return;
+        }
+        // The replicas that confirmed the lease may no longer be a quorum.
+        self.lease.revoke();
+        if self.raw.raft.state == StateRole::Leader && !members.votes(self.id) {
+            // Step down. The raft crate would keep leading, and panic when it looks itself up among
+            // the members.
+            let term = self.raw.raft.term;
+            self.raw.raft.become_follower(term, 0);
+        }
+        self.members_ahead.push_back((entry.index, members.clone()));
+        out.members = Some(members);
+    }
+
+    /// Reports that all batches in [`Output::persist`] up to `number` are durable, and that any
+    /// snapshot among them is installed.
+    pub fn persisted(&mut self, number: u64) {
+        let mut last = None;
+        let mut installed = None;
+        while self.held.front().is_some_and(|held| held.number <= number || !held.has_writes) {
+            let Some(held) = self.held.pop_front() else { break };
+            last = Some(held.number);
+            self.unsynced_bytes -= held.bytes;
+            installed = held.snapshot.or(installed);
+            self.released.extend(held.messages);
+        }
+        if let Some(last) = last {
+            self.raw.on_persist_ready(last);
+        }
+        if let Some(index) = installed {
+            self.raft_emitted_index = self.raft_emitted_index.max(index);
+            self.emitted_index = self.emitted_index.max(index);
+            self.applied(index);
+        }
+        self.after_raft_call();
+    }
+
+    /// Reports that all entries up to `index` are applied.
+    pub fn applied(&mut self, index: u64) {
+        if index <= self.applied_index() {
+            return;
+        }
+        self.applied = index;
+        while self.members_ahead.front().is_some_and(|(at, _)| *at <= index) {
+            let Some((_, members)) = self.members_ahead.pop_front() else { break };
+            self.members = members;
+        }
+        self.advance_raft_applied();
+    }
+
+    /// Advances the raft crate's applied index, but only over entries that the crate has emitted.
+    /// The crate panics if an entry is applied before it is persisted.
+    fn advance_raft_applied(&mut self) {
+        let index = self.applied.min(self.raft_emitted_index);
+        if index <= self.raw.raft.raft_log.applied {
+            return;
+        }
+        self.raw.advance_apply_to(index);
+        self.evict_applied();
+        self.after_raft_call();
+        self.finish_member_change();
+    }
+
+    fn send_released(&mut self, out: &mut Output) {
+        let released = std::mem::take(&mut self.released);
+        self.send(released, out);
+    }
+
+    fn send(&mut self, messages: Vec<Message>, out: &mut Output) {
+        for mut message in messages {
+            let to = ReplicaId(message.to);
+            match message.msg_type {
+                MessageType::MsgAppend => message.context = self.clock_reports.request(),
+                MessageType::MsgAppendResponse => {
+                    message.context = self.clock_reports.reply(to, self.now.mono);
+                }
+                _ => {}
+            }
+            let hands_over = message.msg_type == MessageType::MsgTimeoutNow;
+            if hands_over && enabled(GroupRule::TransferEndsLease) {
+                self.lease.hand_over();
+            }
+            let bytes = match wire::write(&message) {
+                Ok(bytes) => bytes,
+                Err(e) => {
+                    ::log::error!(target: "raft", "replica {}: no message to {to}: {e}", self.id);
+                    continue;
+                }
+            };
+            if message.msg_type == MessageType::MsgSnapshot {
+                let snapshot = message.get_snapshot();
+                let (index, token) = (snapshot.get_metadata().index, snapshot.data.clone());
+                out.snapshots.push(OutgoingSnapshot { to, index, token, message: bytes });
+            } else {
+                out.messages.push(Envelope { to, bytes });
+            }
+        }
+    }
+}

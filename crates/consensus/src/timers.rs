@@ -1,0 +1,104 @@
+//! A group's timers: ticks derived from a monotonic clock, and election timeouts derived from a
+//! seed.
+//!
+//! The raft crate measures time in ticks. After a process pause (a stopped virtual machine,
+//! SIGSTOP, a long stall), a plain timer would deliver all missed ticks at once and trigger a
+//! needless election. Ticks are therefore spaced one interval apart, and a pause counts as a single
+//! tick.
+
+use raft::StateRole;
+
+/// The tick schedule.
+pub(crate) struct Ticks {
+    every: u64,
+    last: u64,
+    count: usize,
+}
+
+impl Ticks {
+    /// Creates a schedule that ticks every `every` ms, starting one interval after `mono`.
+    pub(crate) fn new(every: u64, mono: u64) -> Ticks {
+        Ticks { every, last: mono, count: 0 }
+    }
+
+    /// Returns whether a tick is due at `mono`, and counts it if so.
+    ///
+    /// A tick that is less than one interval late does not shift the schedule, so timer jitter
+    /// loses no ticks. As a result, `n` ticks are only guaranteed to take more than `n - 2`
+    /// intervals.
+    pub(crate) fn due(&mut self, mono: u64) -> bool {
+        let passed = mono.saturating_sub(self.last);
+        if passed < self.every {
+            return false;
+        }
+        self.last = if passed < 2 * self.every { self.last + self.every } else { mono };
+        self.count = self.count.wrapping_add(1);
+        true
+    }
+
+    /// Returns the time between two ticks, in ms.
+    pub(crate) fn interval_ms(&self) -> u64 {
+        self.every
+    }
+
+    /// Returns the number of ticks so far.
+    pub(crate) fn count(&self) -> usize {
+        self.count
+    }
+}
+
+/// The election timeouts of one replica.
+///
+/// The raft crate draws timeouts from the thread's random generator, which cannot be seeded. We
+/// override its timeout after every call into the crate and, like the crate, draw a new one when
+/// the term or role changes. Each initial voter draws from a disjoint set of values, so that two
+/// replicas do not campaign simultaneously and split the vote.
+pub(crate) struct Timeouts {
+    rng: SplitMix64,
+    /// The minimum timeout, in ticks. Every timeout is less than twice this value.
+    ticks: usize,
+    place: usize,
+    places: usize,
+    drawn: usize,
+    at: Option<(u64, StateRole)>,
+}
+
+impl Timeouts {
+    /// Creates timeouts between `ticks` and twice `ticks` for the replica at position `place` among
+    /// `places` voters.
+    pub(crate) fn new(seed: u64, ticks: usize, place: usize, places: usize) -> Timeouts {
+        let places = places.clamp(1, ticks);
+        Timeouts {
+            rng: SplitMix64(seed),
+            ticks,
+            place: place % places,
+            places,
+            drawn: ticks,
+            at: None,
+        }
+    }
+
+    /// Returns the timeout in ticks for the given term and role.
+    pub(crate) fn at(&mut self, term_and_role: (u64, StateRole)) -> usize {
+        if self.at != Some(term_and_role) {
+            self.at = Some(term_and_role);
+            let turns = (self.ticks / self.places) as u64;
+            let turn = (self.rng.next() % turns) as usize;
+            self.drawn = self.ticks + turn * self.places + self.place;
+        }
+        self.drawn
+    }
+}
+
+/// SplitMix64 (Steele, Lea and Flood 2014).
+struct SplitMix64(u64);
+
+impl SplitMix64 {
+    fn next(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.0;
+        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        z ^ (z >> 31)
+    }
+}

@@ -1,0 +1,84 @@
+//! Unsafe recovery from the permanent loss of a quorum: one surviving replica becomes the only
+//! voter.
+//!
+//! Without a quorum, a group can neither elect a leader nor change its membership. The operator can
+//! choose one surviving replica to continue. While that replica is stopped, *forced* membership
+//! changes that make it the only voter are appended to its log. On startup, they and all earlier
+//! entries count as committed. The other voters are demoted to learners rather than removed, so
+//! that their nodes' new replicas can replace them ([`Group::replacement`]).
+//!
+//! # Risks
+//!
+//! - Acknowledged writes that the survivor lacks are lost.
+//! - Uncommitted entries on the survivor become committed.
+//! - If the lost replicas return with their disks, there are two independent groups.
+
+use super::log::forced_head;
+use super::recover::write_state;
+use super::{
+    Group, GroupConfig, LoggedEntry, MemberChange, Output, Recovered, ReplicaId, STATE_BYTES,
+};
+use bytes::Bytes;
+use protobuf::Message as _;
+use quorate_base::ids::{NodeId, Now};
+use raft::eraftpb::{ConfChangeV2, Entry, EntryType, HardState};
+
+/// The records to write to a surviving replica's log before it starts as the only voter.
+#[derive(Clone, Debug)]
+pub struct UnsafeRecovery {
+    /// The index and term of the replica's last entry. Among several survivors, the most complete
+    /// one has the highest term and then the highest index.
+    pub last: (u64, u64),
+    /// The other voters, lost or not, which become learners.
+    pub others: Vec<ReplicaId>,
+    /// The encoded term and vote.
+    pub state: [u8; STATE_BYTES],
+    /// The forced membership changes.
+    pub entries: Vec<LoggedEntry>,
+}
+
+/// Returns the records that let the stopped replica in `setup` continue without the `lost` nodes.
+/// Returns `None` if the remaining voters are still a quorum.
+///
+/// # Errors
+/// Fails if the recovered state is corrupt, or if the replica is not a voter.
+pub fn plan_unsafe_recovery(
+    setup: &GroupConfig,
+    recovered: Recovered,
+    lost: &[NodeId],
+) -> Result<Option<UnsafeRecovery>, String> {
+    let mut group = Group::recover(setup, recovered, 0, true)?;
+    group.drive(Now::default(), &mut Output::default());
+    let members = group.members().clone();
+    let is_there = |id: &&ReplicaId| !lost.contains(&id.node());
+    let decides = |list: &[ReplicaId]| list.iter().filter(is_there).count() * 2 > list.len();
+    if decides(&members.voters) && (!members.is_joint() || decides(&members.outgoing)) {
+        return Ok(None);
+    }
+    if !members.voters.contains(&setup.id) {
+        return Err(format!("replica {} does not vote", setup.id));
+    }
+    let mut others = members.voters.clone();
+    others.retain(|id| *id != setup.id);
+    let mut changes = Vec::new();
+    if members.is_joint() {
+        changes.push(ConfChangeV2::default());
+    }
+    // Adding a voter as a learner demotes it.
+    changes.extend(others.iter().map(|id| ConfChangeV2::from(MemberChange::AddLearner(*id))));
+
+    let index = group.last_index();
+    let mut before = group.raw.store().term_at(index).unwrap_or_default();
+    let last = (index, before);
+    let term = group.term().max(before) + 1;
+    let mut entries = Vec::new();
+    for (index, change) in (index + 1..).zip(changes) {
+        let data = Bytes::from(change.write_to_bytes().map_err(|e| e.to_string())?);
+        let entry_type = EntryType::EntryConfChangeV2;
+        let entry = Entry { entry_type, index, term, data: data.clone(), ..Entry::default() };
+        entries.push(LoggedEntry { index, head: forced_head(&entry, before), data });
+        before = term;
+    }
+    let state = write_state(&HardState { term, ..HardState::default() });
+    Ok(Some(UnsafeRecovery { last, others, state, entries }))
+}

@@ -1,0 +1,450 @@
+//! Asynchronous replication of eventual tables, with hinted handoff.
+//!
+//! A replica that accepts a write sends it to the other replicas as a delta. If a replica cannot be
+//! reached soon, only the key is queued. The key's current record is sent later and covers any
+//! number of writes. The queues are held only in memory. If the process exits or a queue overflows,
+//! anti-entropy finds the differences.
+//!
+//! Every message carries the receiver's address, which a flush of the table changes. A flush locks
+//! all replicas before any of them commits, and a sender learns addresses only while it has no
+//! pending transaction. A sender that knows a post-flush address has therefore applied the flush
+//! itself.
+
+use super::Bucket;
+use super::anti_entropy::RepairRound;
+use super::tombstones::TombstoneCollector;
+use crate::Partition;
+use quorate_base::ids::{Incarnation, Millis, Now, PartitionId, TABLES, TableIndex, WriterName};
+use quorate_base::rules::{Rule, enabled};
+use quorate_batch::machine::{Quorum, StateMachine};
+use quorate_consensus::ReplicaId;
+use quorate_store::eventual::delta::ReplicationDelta;
+use quorate_store::eventual::progress::{
+    ReplicaAddress, ReplicationEnvelope, ReplicationReply, RoundSummary,
+};
+use quorate_store::eventual::record::SiblingRule;
+use quorate_store::eventual::replica::EventualReplica;
+use quorate_store::tables::Tables;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The maximum number of queued keys whose records are added to one message.
+const KEYS_MAX: usize = 512;
+/// The approximate limit in bytes on the records of queued keys in one message.
+const BYTES_MAX: usize = 1 << 20;
+/// The maximum number of delta records buffered for one remote replica. Above this limit only their
+/// keys are queued.
+const DELTA_RECORDS_MAX: usize = 2_000;
+/// The maximum number of keys queued for an unreachable replica. Anti-entropy repairs any further
+/// keys.
+const QUEUED_KEYS_MAX: usize = 100_000;
+/// The minimum interval in ms between messages to one replica. Writes in between are batched.
+const SEND_INTERVAL_MS: u64 = 5;
+/// The delay in ms before retrying a failed message.
+const RETRY_MS: u64 = 100;
+/// The time in ms that a replica waits for a reply before it treats the request as failed.
+pub(super) const REPLY_TIMEOUT_MS: u64 = 60_000;
+
+/// A table and a key in that table.
+pub(super) type KeyName = (TableIndex, Vec<u8>);
+
+/// A local replica and a remote replica of the same keys.
+pub(super) type ReplicaPair = (PartitionId, PartitionId);
+
+/// An unacknowledged message. There is at most one for each remote replica.
+#[derive(Debug)]
+struct UnackedMessage {
+    number: u64,
+    sent_at: u64,
+    /// The records in the message. Their keys are queued again if it fails.
+    records: Vec<Arc<ReplicationDelta>>,
+    summary: Option<RoundSummary>,
+}
+
+/// The hinted handoff queue and anti-entropy state for one remote replica.
+#[derive(Debug, Default)]
+pub(super) struct HandoffQueue {
+    /// The remote replica's last known address.
+    address: Option<ReplicaAddress>,
+    /// The local replica's address when `deltas` was queued.
+    source: Option<ReplicaAddress>,
+    /// Deltas of recent writes that have not been sent yet.
+    deltas: Vec<Arc<ReplicationDelta>>,
+    keys: BTreeSet<KeyName>,
+    sent: Option<UnackedMessage>,
+    /// The sequence number of the last message or round.
+    number: u64,
+    not_before: u64,
+    /// The monotonic time in ms since which the remote replica has continuously had unacknowledged
+    /// writes.
+    behind_since: Option<u64>,
+    /// The last summary that the remote replica acknowledged at `address`.
+    acked: Option<RoundSummary>,
+    pub(super) round: Option<RepairRound>,
+    /// The monotonic time in ms of the first round. `compare_at` is the earliest time for the next
+    /// round.
+    pub(super) first_round_at: Option<u64>,
+    pub(super) compare_at: u64,
+    /// The local replica's change counter. `changed_at` is the monotonic time in ms at which it
+    /// last changed.
+    pub(super) changes: u64,
+    pub(super) changed_at: u64,
+    /// The monotonic time in ms at which the hash tree leaves were last compared.
+    pub(super) compared: Option<u64>,
+    /// The remote replica's clock at the time of `compared`.
+    pub(super) stamp: Millis,
+    /// The number of keys that anti-entropy has compared individually. `repairs` counts those that
+    /// differed.
+    pub(super) keys_compared: u64,
+    pub(super) repairs: u64,
+}
+
+impl HandoffQueue {
+    /// Returns whether the remote replica has received and acknowledged all queued writes.
+    pub(super) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the number of keys that are queued or unacknowledged.
+    fn len(&self) -> usize {
+        let sent = self.sent.as_ref().map_or(0, |sent| count(&sent.records));
+        let repairs = self.round.as_ref().map_or(0, |round| round.repairs.len());
+        self.keys.len() + count(&self.deltas) + sent + repairs
+    }
+
+    pub(super) fn next_number(&mut self) -> u64 {
+        self.number += 1;
+        self.number
+    }
+
+    /// Takes the records for the next message. Repairs go first, so that rounds complete under load.
+    fn take_records(&mut self, tables: &Tables) -> Vec<Arc<ReplicationDelta>> {
+        let mut records = std::mem::take(&mut self.deltas);
+        let mut more = ReplicationDelta::default();
+        while more.len() < KEYS_MAX && more.bytes() < BYTES_MAX {
+            let repair = self.round.as_mut().and_then(|round| round.repairs.pop_first());
+            let Some((table, name)) = repair.or_else(|| self.keys.pop_first()) else { break };
+            more.push(tables.key(table, &name), &tables.record_to_send(table, &name));
+        }
+        if !more.is_empty() {
+            records.push(Arc::new(more));
+        }
+        records
+    }
+
+    /// Finishes a complete round. Returns its summary, unless the remote replica would learn
+    /// nothing from it. `awaited` is a timestamp that the remote replica needs to see in a summary.
+    fn finish_round(&mut self, awaited: Millis) -> Option<RoundSummary> {
+        let summary = self.round.take_if(|round| round.is_complete())?.summary;
+        let is_known = self.acked.as_ref().is_some_and(|acked| {
+            (&acked.watermark, &acked.retired) == (&summary.watermark, &summary.retired)
+                && acked.stamp >= awaited.min(summary.stamp)
+        });
+        (!is_known).then_some(summary)
+    }
+
+    /// Handles the failure of the unacknowledged message.
+    fn fail(&mut self, retry_at: u64) {
+        let Some(sent) = self.sent.take() else { return };
+        sent.records.iter().for_each(|news| self.queue_keys(news));
+        // The message may have carried repairs.
+        self.round.take_if(|round| round.receiver.is_some());
+        self.not_before = retry_at;
+    }
+
+    fn note_behind(&mut self, now: Now) {
+        match self.is_empty() {
+            true => self.behind_since = None,
+            false => drop(self.behind_since.get_or_insert(now.mono)),
+        }
+    }
+
+    fn can_send(&self, now: Now) -> bool {
+        self.sent.is_none() && now.mono >= self.not_before
+    }
+
+    /// Queues a delta. If too many records are buffered, replaces them with their keys.
+    fn push_delta(&mut self, news: Arc<ReplicationDelta>) {
+        let room = QUEUED_KEYS_MAX.saturating_sub(self.keys.len());
+        self.keys.extend(news.names.iter().take(room).cloned());
+        if news.iter().next().is_some() {
+            self.deltas.push(news);
+        }
+        if count(&self.deltas) > DELTA_RECORDS_MAX {
+            for news in std::mem::take(&mut self.deltas) {
+                self.queue_keys(&news);
+            }
+        }
+    }
+
+    fn queue_keys(&mut self, news: &ReplicationDelta) {
+        let room = QUEUED_KEYS_MAX.saturating_sub(self.keys.len());
+        self.keys.extend(news.iter().take(room).map(|(key, _)| (key.table, key.name.to_vec())));
+    }
+}
+
+fn count(news: &[Arc<ReplicationDelta>]) -> usize {
+    news.iter().map(|news| news.len()).sum()
+}
+
+/// The replication status between a local replica and a remote replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplicationStatus {
+    /// The remote replica's partition.
+    pub copy: PartitionId,
+    /// The number of keys that are queued or unacknowledged.
+    pub queued_keys: usize,
+    /// The time in ms for which the remote replica has continuously lagged behind.
+    pub behind_ms: u64,
+    /// The time in ms since the last anti-entropy comparison, or `None` if there has been none.
+    pub compared_ms_ago: Option<u64>,
+    /// The total number of keys that anti-entropy has compared individually.
+    pub keys_compared: u64,
+    /// The total number of keys that anti-entropy found missing or different at the remote replica.
+    pub repairs: u64,
+}
+
+/// The configuration and replication state of a Bucket's eventual replicas.
+#[derive(Debug, Default)]
+pub(super) struct EventualReplicas {
+    rules: [Option<SiblingRule>; TABLES],
+    /// The writer IDs that local replicas use in place of their raft replica IDs.
+    writers: Vec<WriterName>,
+    /// The default read and write quorums of each table.
+    pub(super) quorums: [Quorum; TABLES],
+    /// The routing table for logical partitions: the first logical partition number, and the local
+    /// replica, if any, that serves each logical partition.
+    own: (usize, Vec<Option<PartitionId>>),
+    /// The remote replicas of each local replica.
+    pub(super) others: BTreeMap<PartitionId, Vec<PartitionId>>,
+    pub(super) queues: BTreeMap<ReplicaPair, HandoffQueue>,
+    pub(super) collectors: BTreeMap<PartitionId, TombstoneCollector>,
+}
+
+impl EventualReplicas {
+    fn local_replica_for(&self, asked: PartitionId) -> PartitionId {
+        let (first, own) = &self.own;
+        own.get(asked.index() - first).copied().flatten().unwrap_or(asked)
+    }
+
+    /// Returns the last known address of a remote replica.
+    pub(super) fn address(&self, between: ReplicaPair) -> ReplicaAddress {
+        self.queues.get(&between).and_then(|owed| owed.address).unwrap_or(ReplicaAddress::UNKNOWN)
+    }
+
+    /// Initialises a partition's eventual replication state, if it is a replica of eventual tables.
+    pub(super) fn begin<M: StateMachine>(&self, partition: &mut Partition<M>, life: Incarnation) {
+        let Some(others) = self.others.get(&partition.id()) else { return };
+        let replica = match partition.journal() {
+            Some(journal) => journal.group().id(),
+            // Without a log, every incarnation starts empty and needs a new writer ID.
+            None if enabled(Rule::LostCopiesAreRenamed) => {
+                ReplicaId::new(partition.node(), life.0 as u32)
+            }
+            None => ReplicaId::new(partition.node(), 0),
+        };
+        let id = partition.id();
+        let group = others.iter().copied().fold(id, PartitionId::min);
+        let progress = partition.replica.restored_progress.take().unwrap_or_default();
+        let stamp = partition.replica.last_timestamp();
+        let tables = partition.replica.tables_mut();
+        let mut copy = EventualReplica::new((replica, group), *progress, self.rules, tables);
+        copy.written_at = (stamp > Millis(0)).then_some(stamp);
+        let writers = self.writers.iter().filter(|writer| writer.copy == id);
+        copy.writers = writers.copied().collect();
+        tables.set_eventual(copy);
+    }
+}
+
+/// A message for a remote replica, or garbage collection work that a replica sends to itself.
+#[derive(Clone, Debug)]
+pub struct ReplicaMessage {
+    /// The local replica that sends the message.
+    pub from: PartitionId,
+    /// The receiving replica.
+    pub to: PartitionId,
+    /// The sequence number to pass to [`Bucket::on_replication_reply`] with the reply.
+    pub number: u64,
+    /// The sender and the receiver's address.
+    pub envelope: ReplicationEnvelope,
+    /// The records to merge.
+    pub records: Vec<Arc<ReplicationDelta>>,
+    /// The keys to remove if they are garbage, each with the expiry horizon as 8 bytes.
+    pub collected: ReplicationDelta,
+    /// An encoded [`RoundSummary`] to adopt.
+    pub summary: Option<Vec<u8>>,
+}
+
+impl<M: StateMachine> Bucket<M> {
+    /// Configures local partitions as replicas of eventual tables.
+    ///
+    /// - `rules`: how each table presents concurrent writes.
+    /// - `others`: the remote replicas of each local replica.
+    /// - `asked_for`: all replicas of each logical partition, which any one of them can serve.
+    ///   Logical partitions are numbered after the raft groups.
+    /// - `writers`: see [`WriterName`].
+    pub fn set_eventual(
+        &mut self,
+        rules: [Option<SiblingRule>; TABLES],
+        others: BTreeMap<PartitionId, Vec<PartitionId>>,
+        asked_for: &[Vec<PartitionId>],
+        writers: &[WriterName],
+    ) {
+        self.copies.writers = writers.to_vec();
+        let is_here = |copy: &&PartitionId| others.contains_key(copy);
+        let own = asked_for.iter().map(|copies| copies.iter().find(is_here).copied());
+        self.copies.own = (self.partitions.len(), own.collect());
+        (self.copies.rules, self.copies.others) = (rules, others);
+        let (copies, life) = (&self.copies, self.incarnation);
+        self.partitions.iter_mut().flatten().for_each(|partition| copies.begin(partition, life));
+    }
+
+    /// Maps a logical partition of eventual tables to the local replica that serves it. Other
+    /// partition IDs are returned unchanged.
+    #[inline]
+    pub(super) fn local_replica_for(&self, asked: PartitionId) -> PartitionId {
+        match asked.index() < self.partitions.len() {
+            true => asked,
+            false => self.copies.local_replica_for(asked),
+        }
+    }
+
+    /// Returns whether this Bucket has replicas of eventual tables.
+    pub fn has_eventual_replicas(&self) -> bool {
+        !self.copies.others.is_empty()
+    }
+
+    /// Returns the replication messages that are due for remote replicas.
+    pub fn replication_messages(&mut self, now: Now) -> Vec<ReplicaMessage> {
+        let mut messages = Vec::new();
+        let EventualReplicas { others, queues, collectors, .. } = &mut self.copies;
+        for (from, others) in others {
+            let Some(Some(partition)) = self.partitions.get_mut(from.index()) else { continue };
+            let tables = partition.replica.tables_mut();
+            let Some(copy) = tables.eventual_mut() else { continue };
+            let mut waits = |to: &PartitionId| {
+                let Some(queues) = queues.get_mut(&(*from, *to)) else { return false };
+                if queues
+                    .sent
+                    .as_ref()
+                    .is_some_and(|sent| now.mono >= sent.sent_at + REPLY_TIMEOUT_MS)
+                {
+                    queues.fail(now.mono);
+                }
+                !queues.can_send(now)
+            };
+            // Let the delta accumulate until at least one remote replica can receive it.
+            if others.iter().filter(|to| waits(to)).count() == others.len()
+                && copy.delta.len() + copy.delta.names.len() < DELTA_RECORDS_MAX
+            {
+                continue;
+            }
+            let news = (!copy.delta.is_empty()).then(|| Arc::new(std::mem::take(&mut copy.delta)));
+            let source = copy.address();
+            for to in others {
+                let queues = queues.entry((*from, *to)).or_default();
+                if queues.source.replace(source) != Some(source) {
+                    // The queued writes predate a flush.
+                    queues.deltas.clear();
+                    queues.keys.clear();
+                }
+                if let Some(news) = &news {
+                    queues.push_delta(news.clone());
+                }
+                queues.note_behind(now);
+                if !queues.can_send(now) {
+                    continue;
+                }
+                // No message is in flight, so all repairs sent so far are acknowledged.
+                let awaited = || collectors.get(from).map_or(Millis(0), |one| one.awaited);
+                let summary =
+                    queues.round.is_some().then(awaited).and_then(|at| queues.finish_round(at));
+                let records = queues.take_records(tables);
+                if records.is_empty() && summary.is_none() {
+                    continue;
+                }
+                let address = queues.address.unwrap_or(ReplicaAddress::UNKNOWN);
+                let number = queues.next_number();
+                messages.push(ReplicaMessage {
+                    from: *from,
+                    to: *to,
+                    number,
+                    envelope: ReplicationEnvelope { from: source.writer, to: address },
+                    records: records.clone(),
+                    collected: ReplicationDelta::default(),
+                    summary: summary.as_ref().map(RoundSummary::to_bytes),
+                });
+                queues.not_before = now.mono + SEND_INTERVAL_MS;
+                queues.sent = Some(UnackedMessage { number, sent_at: now.mono, records, summary });
+            }
+        }
+        messages
+    }
+
+    /// Handles the reply to the message with this `number`.
+    pub fn on_replication_reply(
+        &mut self,
+        between: ReplicaPair,
+        number: u64,
+        reply: ReplicationReply,
+        now: Now,
+    ) {
+        let is_current =
+            |owed: &HandoffQueue| owed.sent.as_ref().is_some_and(|sent| sent.number == number);
+        if !self.copies.queues.get(&between).is_some_and(is_current) {
+            return;
+        }
+        let has_learned = match reply {
+            ReplicationReply::Misaddressed(address) => self.learn_address(between, address),
+            ReplicationReply::Applied | ReplicationReply::Failed => false,
+        };
+        let owed = self.copies.queues.entry(between).or_default();
+        if reply != ReplicationReply::Applied {
+            return owed.fail(if has_learned { now.mono } else { now.mono + RETRY_MS });
+        }
+        if let Some(summary) = owed.sent.take().and_then(|sent| sent.summary) {
+            owed.acked = Some(summary);
+        }
+        owed.note_behind(now);
+    }
+
+    /// Records the address of a remote replica. Returns false, and records nothing, while the local
+    /// replica may still have to apply a flush that the remote replica has applied.
+    pub(super) fn learn_address(&mut self, between: ReplicaPair, address: ReplicaAddress) -> bool {
+        if !self.is_up_to_date(between.0) {
+            return false;
+        }
+        let owed = self.copies.queues.entry(between).or_default();
+        if owed.address.replace(address) != Some(address) {
+            // The replica at the new address has received neither the round's repairs nor any
+            // summary.
+            owed.round.take_if(|round| round.receiver.is_some());
+            owed.acked = None;
+            owed.sent.iter_mut().for_each(|sent| sent.summary = None);
+        }
+        true
+    }
+
+    /// Returns whether a local replica has replayed its log and has no pending transaction.
+    pub(super) fn is_up_to_date(&self, id: PartitionId) -> bool {
+        self.partition(id).is_some_and(|one| one.is_led_here() && one.replica.intents().is_empty())
+    }
+
+    /// Returns the replication status of a local replica towards each of its remote replicas.
+    pub fn replication_status(&self, from: PartitionId, now: Now) -> Vec<ReplicationStatus> {
+        let all = (from, PartitionId(0))..=(from, PartitionId(u16::MAX));
+        let partition = self.partitions.get(from.index()).and_then(Option::as_ref);
+        let copy = partition.and_then(|partition| partition.replica.tables().eventual());
+        let news = copy.map_or(0, |copy| copy.delta.len());
+        let standing =
+            |((_, copy), owed): (&(PartitionId, PartitionId), &HandoffQueue)| ReplicationStatus {
+                copy: *copy,
+                queued_keys: owed.len() + news,
+                behind_ms: owed.behind_since.map_or(0, |since| now.mono.saturating_sub(since)),
+                compared_ms_ago: owed.compared.map(|at| now.mono.saturating_sub(at)),
+                keys_compared: owed.keys_compared,
+                repairs: owed.repairs,
+            };
+        self.copies.queues.range(all).map(standing).collect()
+    }
+}

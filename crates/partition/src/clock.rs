@@ -1,0 +1,277 @@
+//! The partition clock, whose timestamps drive key expiry.
+//!
+//! The leader assigns a timestamp to every log entry and every read. The clock is a hybrid logical
+//! clock (Kulkarni et al. 2014) with an added bound. Wall clocks can be wrong by an hour or a year,
+//! yet a key with `PX 500` must still expire after about half a second. Timestamps therefore
+//! advance by measured durations, and the wall clock only steers them:
+//!
+//! - Timestamps never decrease, even across leader changes.
+//! - They advance at the rate of the leader's monotonic clock.
+//! - They converge on the leader's wall clock by at most one part in [`SLEW_PART`] of real time.
+//!   Setting the wall clock thus changes a time to live by at most a tenth.
+//! - A follower extrapolates from the timestamps that it applies, using its own monotonic clock. It
+//!   continues from that estimate if it becomes leader.
+//! - A process that has seen no leader since it started cannot know how much time has passed since
+//!   the last timestamp. If it becomes leader, it queries the other replicas and continues from any
+//!   estimate that they have. If none has one, as after a cluster-wide power failure, it trusts its
+//!   wall clock once. The time without a leader then counts towards every key's expiry.
+//! - A transaction may raise the timestamps to its own, by at most [`RAISE_MAX_MS`]. They then stay
+//!   constant until the clock catches up. The clock itself does not move, because partitions would
+//!   otherwise push each other ahead by their rounding errors.
+
+use quorate_base::ids::{Millis, Now};
+use quorate_base::rules::{Rule, enabled};
+use quorate_txn::coordinator::SKEW_MAX_MS;
+
+/// The furthest that a transaction may move timestamps ahead of the clock, in ms: the clock skew
+/// plus measurement error.
+const RAISE_MAX_MS: u64 = 4 * SKEW_MAX_MS;
+
+/// The slew limit: timestamps run faster or slower than real time by at most one part in this
+/// number.
+pub(crate) const SLEW_PART: u64 = 10;
+
+/// The window in ms over which the slew limit applies. A single correction is at most a tenth of
+/// it.
+const WINDOW_MS: u64 = 1_000;
+
+/// A timestamp and the monotonic time at which it was current.
+#[derive(Clone, Copy, Debug)]
+struct Anchor {
+    stamp: Millis,
+    mono: u64,
+}
+
+impl Anchor {
+    /// Extrapolates the timestamp to `mono`. If `slower` is set, the clock is assumed to lose one
+    /// part in `slower` against real time.
+    fn at(self, mono: u64, slower: Option<u64>) -> Millis {
+        let elapsed = mono.saturating_sub(self.mono);
+        let lost = slower.map_or(0, |part| elapsed / part);
+        Millis(self.stamp.0.saturating_add(elapsed - lost))
+    }
+}
+
+/// The hybrid clock of one partition's local replica. A leader issues timestamps from it, and a
+/// follower tracks the leader's.
+#[derive(Debug, Default)]
+pub(crate) struct HybridClock {
+    /// The latest timestamp issued. `read_at` is the time at which the clock was last read.
+    latest: Millis,
+    read_at: Now,
+    /// The partition's clock at `read_at`. It is behind `latest` only after [`HybridClock::raise`].
+    clock: Millis,
+    /// The point from which the clock is extrapolated. `None` if the time since the latest
+    /// timestamp is unknown.
+    anchor: Option<Anchor>,
+}
+
+impl HybridClock {
+    /// Returns the leader's timestamp at `now`. `applied` is the latest timestamp in its log.
+    #[inline]
+    pub(crate) fn next(&mut self, now: Now, applied: Millis) -> Millis {
+        if now != self.read_at || applied > self.latest {
+            self.advance(now, applied);
+            self.latest = self.latest.max(self.clock);
+        }
+        self.latest
+    }
+
+    fn advance(&mut self, now: Now, applied: Millis) {
+        self.read_at = now;
+        if applied > self.latest {
+            self.clock = applied;
+        }
+        if !enabled(Rule::StampJumpsAreBounded) {
+            self.clock = self.clock.max(now.wall);
+        }
+        let Some(anchor) = self.anchor else {
+            self.clock = self.clock.max(now.wall);
+            self.anchor = Some(Anchor { stamp: self.clock, mono: now.mono });
+            return;
+        };
+        let elapsed = now.mono.saturating_sub(anchor.mono);
+        let slack = elapsed.min(WINDOW_MS) / SLEW_PART;
+        let steady = match enabled(Rule::StampsKeepPace) {
+            true => anchor.at(now.mono, None),
+            false => anchor.stamp,
+        };
+        let most = Millis(steady.0.saturating_add(slack));
+        let least = Millis(steady.0.saturating_sub(slack));
+        self.clock = self.clock.max(now.wall.clamp(least, most));
+        if elapsed >= WINDOW_MS || self.clock > most {
+            self.anchor = Some(Anchor { stamp: self.clock, mono: now.mono });
+        }
+    }
+
+    /// Raises the issued timestamps to a transaction's timestamp. Returns the timestamp to use,
+    /// which is lower only if the requested one is more than [`RAISE_MAX_MS`] ahead. Call
+    /// [`HybridClock::next`] first.
+    pub(crate) fn raise(&mut self, stamp: Millis) -> Millis {
+        let limit = Millis(self.clock.0.saturating_add(RAISE_MAX_MS));
+        self.latest = self.latest.max(stamp.min(limit));
+        stamp.min(self.latest)
+    }
+
+    /// Advances the clock so that all future timestamps are greater than `stamp`.
+    pub(crate) fn advance_past(&mut self, stamp: Millis) {
+        self.clock = self.clock.max(Millis(stamp.0.saturating_add(1)));
+        self.latest = self.latest.max(self.clock);
+    }
+
+    /// Updates a follower's clock after it applied an entry with timestamp `applied` at `mono`. The
+    /// entry may be old, so the clock advances from its previous anchor by at least the slowest
+    /// permitted rate.
+    pub(crate) fn follow(&mut self, applied: Millis, mono: u64) {
+        let least = self.anchor.map(|anchor| anchor.at(mono, Some(SLEW_PART)));
+        self.anchor = Some(Anchor { stamp: applied.max(least.unwrap_or_default()), mono });
+    }
+
+    /// Returns a timestamp and the monotonic time at which it was current, or `None` if the time
+    /// since the latest timestamp is unknown.
+    pub(crate) fn known(&self) -> Option<(Millis, u64)> {
+        self.anchor.map(|anchor| (anchor.stamp, anchor.mono))
+    }
+
+    /// Returns how many ms this process's first timestamp will jump past the recovered one, if that
+    /// jump relies only on the wall clock.
+    pub(crate) fn initial_jump(&self, now: Now, applied: Millis) -> Option<u64> {
+        let leaps = self.anchor.is_none() && now.wall > applied && applied > Millis(0);
+        leaps.then(|| now.wall.0 - applied.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_base::rules::broken;
+
+    const YEAR: u64 = 365 * 24 * 3_600_000;
+    const START: u64 = 1_700_000_000_000;
+
+    fn at(wall: u64, mono: u64) -> Now {
+        Now { wall: Millis(wall), mono }
+    }
+
+    /// Runs a leader's clock for `ms` of real time, with its wall clock offset by `ahead` after the
+    /// first reading. Returns how many ms the timestamps advanced.
+    fn advanced(stamps: &mut HybridClock, ms: u64, ahead: i64) -> u64 {
+        let first = stamps.next(at(START, 7), Millis(0));
+        let mut last = first;
+        for passed in 1..=ms {
+            let wall = (START + passed).saturating_add_signed(ahead);
+            let stamp = stamps.next(at(wall, 7 + passed), Millis(0));
+            assert!(stamp >= last);
+            last = stamp;
+        }
+        last.0 - first.0
+    }
+
+    #[test]
+    fn timestamps_match_a_correct_wall_clock() {
+        let mut stamps = HybridClock::default();
+        assert_eq!(advanced(&mut stamps, 10_000, 0), 10_000);
+        assert_eq!(stamps.next(at(START + 10_000, 10_007), Millis(0)).0, START + 10_000);
+    }
+
+    #[test]
+    fn possibly_issued_timestamps_are_skipped() {
+        let mut stamps = HybridClock::default();
+        stamps.advance_past(Millis(START + 5_000));
+        let behind = at(START - YEAR, 0);
+        assert_eq!(stamps.next(behind, Millis(START)), Millis(START + 5_001));
+    }
+
+    #[test]
+    #[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
+    fn wall_clock_jump_changes_the_rate_by_a_tenth() {
+        for ahead in [30_000, YEAR as i64] {
+            let fast = advanced(&mut HybridClock::default(), 10_000, ahead);
+            assert!((10_900..=11_100).contains(&fast), "{fast}");
+            let slow = advanced(&mut HybridClock::default(), 10_000, -ahead);
+            assert!((8_900..=9_100).contains(&slow), "{slow}");
+        }
+        let jumps = broken(Rule::StampJumpsAreBounded, || {
+            advanced(&mut HybridClock::default(), 10_000, YEAR as i64)
+        });
+        assert!(jumps > YEAR);
+    }
+
+    #[test]
+    fn transactions_raise_timestamps_without_speeding_up_the_clock() {
+        let (mut stamps, mut applied) = (HybridClock::default(), Millis(0));
+        for passed in 0..5_000 {
+            let stamp = stamps.next(at(START + passed, passed), applied);
+            applied = stamps.raise(Millis(stamp.0 + 2));
+            assert!(applied.0 <= START + passed + RAISE_MAX_MS);
+        }
+        assert_eq!(stamps.next(at(START + 5_000, 5_000), applied), applied);
+        assert_eq!(stamps.next(at(START + 5_300, 5_300), applied).0, START + 5_300);
+        assert_eq!(stamps.raise(Millis(START)), Millis(START));
+    }
+
+    #[test]
+    fn timestamps_converge_on_the_wall_clock() {
+        for ahead in [3_000, -3_000] {
+            let mut stamps = HybridClock::default();
+            advanced(&mut stamps, 40_000, ahead);
+            let wall = (START + 40_000).saturating_add_signed(ahead);
+            assert_eq!(stamps.next(at(wall, 40_007), Millis(0)).0, wall);
+        }
+    }
+
+    /// The previous leader was 30 s ahead. Its timestamps remain valid, and the clock continues
+    /// from them.
+    #[test]
+    #[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
+    fn clock_keeps_running_after_a_fast_previous_leader() {
+        let after = || {
+            let (mut stamps, fast) = (HybridClock::default(), START + 30_000);
+            for beat in 0..50 {
+                stamps.follow(Millis(fast + beat * 10), 1_000 + beat * 10);
+            }
+            // After a second without contact, this node becomes leader.
+            let first = stamps.next(at(START + 1_500, 2_490), Millis(fast + 490));
+            let later = stamps.next(at(START + 2_000, 2_990), Millis(fast + 490));
+            (first.0 - fast, later.0 - first.0)
+        };
+        let (first, later) = after();
+        assert!((1_390..=1_490).contains(&first), "{first}");
+        assert!((449..=500).contains(&later), "{later}");
+        // With the rule broken, the clock would issue the same timestamp for half a minute.
+        assert_eq!(broken(Rule::StampsKeepPace, after).1, 0);
+    }
+
+    #[test]
+    fn idle_time_counts_and_a_wrong_wall_clock_does_not() {
+        let mut stamps = HybridClock::default();
+        stamps.follow(Millis(START), 1_000);
+        let hour = 3_600_000;
+        let stamp = stamps.next(at(START + YEAR, 1_000 + hour), Millis(START));
+        assert!(stamp.0.abs_diff(START + hour) <= WINDOW_MS / SLEW_PART);
+    }
+
+    /// After all nodes were down, only the wall clock can measure the downtime.
+    #[test]
+    fn process_that_has_seen_no_leader_trusts_its_wall_clock() {
+        let mut stamps = HybridClock::default();
+        assert_eq!(stamps.initial_jump(at(START + YEAR, 5), Millis(START)), Some(YEAR));
+        assert_eq!(stamps.next(at(START + YEAR, 5), Millis(START)).0, START + YEAR);
+        assert_eq!(stamps.initial_jump(at(START + YEAR, 5), Millis(START)), None);
+        // A process whose wall clock is behind continues from the last timestamp.
+        let mut stamps = HybridClock::default();
+        assert_eq!(stamps.next(at(START - 60_000, 5), Millis(START)).0, START);
+        let later = stamps.next(at(START - 59_000, 1_005), Millis(START)).0;
+        assert_eq!(later, START + 900);
+    }
+
+    /// Old entries that a follower applies while catching up do not set its clock back.
+    #[test]
+    fn old_entries_do_not_rewind_the_clock() {
+        let mut stamps = HybridClock::default();
+        stamps.follow(Millis(START), 1_000);
+        stamps.follow(Millis(START + 1), 2_000);
+        let stamp = stamps.next(at(START, 2_000), Millis(START + 1));
+        assert_eq!(stamp.0, START + 900);
+    }
+}

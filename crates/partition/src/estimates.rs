@@ -1,0 +1,223 @@
+//! Estimates of an operation's memory growth, processing cost and reply size, made before it runs.
+
+use super::Partition;
+use super::pending::PendingValue;
+use quorate_base::ids::{Now, TableIndex, TxnId};
+use quorate_batch::machine::{
+    StateMachine, TXN_REPLY_BYTES_MAX, check_estimated_cost, constant_replies,
+};
+use quorate_batch::{Batch, Op};
+use quorate_store::key_state::KeyState;
+use quorate_store::tables::Access;
+use quorate_txn::protocol::{LockKey, LockRequest, Prepare, Prepared, ToPartition, TxnPart};
+use std::collections::BTreeMap;
+
+/// The smallest pending write, in bytes, that reply size estimates track. Smaller writes cannot
+/// cause large replies, because a batch has a limited number of operations.
+const GROWN_BYTES: usize = 4 << 10;
+
+/// The limit in bytes on the worst-case reply size of a transaction batch's part, assuming that
+/// each argument returns all of the part's values.
+const TXN_BATCH_BYTES_MAX: usize = TXN_REPLY_BYTES_MAX / 8;
+
+/// The growth that a batch's waiting writes will cause, used to estimate the reply sizes of its
+/// later operations.
+#[derive(Debug, Default)]
+pub struct ReplySizeEstimator {
+    /// The maximum growth in bytes of each key, by table and key hash.
+    grown: BTreeMap<(TableIndex, u64), usize>,
+    /// Whether some value may grow by an amount that cannot be bounded from the arguments.
+    has_unbounded_growth: bool,
+}
+
+/// Returns the operations of a transaction batch, if their replies depend on stored values.
+fn value_dependent_batch<M: StateMachine>(prepare: &Prepare) -> Option<&Batch> {
+    let Prepared::Share(TxnPart { batch, .. }) = &prepare.work else { return None };
+    (prepare.is_group && constant_replies::<M>(batch.iter()).is_none()).then_some(batch)
+}
+
+impl<M: StateMachine> Partition<M> {
+    /// Estimates the number of bytes that an operation processes, beyond its arguments and reply.
+    #[inline]
+    pub fn cost(&self, op: &Op<'_>) -> usize {
+        let tables = self.replica.tables();
+        M::cost(op, &mut || {
+            let mut bytes = 0;
+            M::keys(op, &mut |table, key| {
+                bytes += tables.value_bytes(table, tables.hasher().hash(key), key);
+            });
+            bytes
+        })
+    }
+
+    /// Returns the maximum number of bytes that an operation may add to stored values, beyond its
+    /// own arguments.
+    pub fn growth(&self, op: &Op<'_>) -> usize {
+        let tables = self.replica.tables();
+        M::growth(op, &mut || {
+            let mut bytes = 0;
+            M::keys(op, &mut |table, key| {
+                bytes += tables.value_bytes(table, tables.hasher().hash(key), key);
+            });
+            bytes
+        })
+    }
+
+    /// Estimates the reply size in bytes of an operation that has to wait. `waits` tracks the
+    /// growth caused by the batch's earlier waiting operations, and is updated with this one.
+    #[inline]
+    pub fn estimate_reply_size(&self, op: &Op<'_>, waits: &mut ReplySizeEstimator) -> usize {
+        let tables = self.replica.tables();
+        let stretched = waits.has_unbounded_growth;
+        let grown = &mut waits.grown;
+        let bytes = M::reply_bytes(op, &mut || {
+            let mut bytes = if stretched { usize::MAX } else { 0 };
+            M::keys(op, &mut |table, key| {
+                let hash = tables.hasher().hash(key);
+                let more = grown.get(&(table, hash)).copied().unwrap_or(0);
+                let held = tables.value_bytes(table, hash, key);
+                bytes = bytes.saturating_add(held).saturating_add(more);
+            });
+            bytes
+        });
+        let written = op.args.bytes().len().max(M::max_growth(op));
+        if written == usize::MAX {
+            waits.has_unbounded_growth = true;
+        } else if written >= GROWN_BYTES && M::access(op.head.code) == Access::Write {
+            M::keys(op, &mut |table, key| {
+                let more = grown.entry((table, tables.hasher().hash(key))).or_default();
+                *more = more.saturating_add(written);
+            });
+        }
+        bytes
+    }
+
+    /// Returns whether the values of a transaction batch cannot be measured yet, because writes to
+    /// them are proposed but not applied.
+    pub(super) fn awaits_values(&mut self, prepare: &Prepare) -> bool {
+        let (Some(batch), Some(journal)) = (value_dependent_batch::<M>(prepare), &mut self.journal)
+        else {
+            return false;
+        };
+        let mut awaits = false;
+        for op in batch.iter() {
+            M::keys(&op, &mut |table, key| {
+                let prospect = journal.pending_value(self.replica.tables().key(table, key));
+                awaits |= !matches!(prospect, PendingValue::Applied);
+            });
+        }
+        awaits
+    }
+
+    /// Returns whether a part of an attempt with voters may exceed its fraction of the
+    /// transaction's reply limit. Assumes that each key may receive all the data that the part
+    /// writes or moves.
+    pub(super) fn may_exceed_reply_limit(&self, prepare: &Prepare) -> bool {
+        let Prepared::Share(TxnPart { batch, .. }) = &prepare.work else { return false };
+        if prepare.voters == 0 || prepare.term.is_some() {
+            return false;
+        }
+        let tables = self.replica.tables();
+        let held = |op: &Op<'_>| {
+            let (mut keys, mut bytes) = (0_usize, 0_usize);
+            M::keys(op, &mut |table, key| {
+                keys += 1;
+                bytes += tables.value_bytes(table, tables.hasher().hash(key), key);
+            });
+            (keys, bytes)
+        };
+        if prepare.is_group {
+            // The batched transactions would share the limit of one reply, and would wait for
+            // copies of each other's values.
+            return value_dependent_batch::<M>(prepare).is_some_and(|batch| {
+                self.replica.prefetch(batch.as_batch_ref(), 0);
+                let bytes =
+                    batch.iter().map(|op| held(&op).1).fold(batch.bytes(), usize::saturating_add);
+                bytes.saturating_mul(batch.iter().map(|op| op.args.len()).sum())
+                    > TXN_BATCH_BYTES_MAX
+            });
+        }
+        let brought = |op: Op<'_>| {
+            let moved = match held(&op) {
+                (2.., bytes) => bytes,
+                _ => 0,
+            };
+            let grown = if M::max_growth(&op) > 0 { self.growth(&op) } else { 0 };
+            grown.saturating_add(moved + op.args.bytes().len())
+        };
+        let writes = || batch.iter().filter(|op| M::access(op.head.code) == Access::Write);
+        let mut written = None;
+        let replies = batch.iter().map(|op| {
+            M::reply_bytes(&op, &mut || {
+                let written = written
+                    .get_or_insert_with(|| writes().map(brought).fold(0, usize::saturating_add));
+                let (keys, bytes) = held(&op);
+                written.saturating_mul(keys).saturating_add(bytes)
+            })
+        });
+        replies.fold(0, usize::saturating_add)
+            > TXN_REPLY_BYTES_MAX / prepare.participants.len().max(1)
+    }
+
+    /// Estimates how many bytes of the memory budget `room` a message needs for operations that
+    /// enlarge values.
+    ///
+    /// # Errors
+    /// Returns the message's transaction if its operations, or the growth of the values that it
+    /// replaces, would exceed the budget. No state is recorded. The Coordinator aborts the
+    /// transaction without a retry, because it cannot commit without this part.
+    pub fn needs_memory(
+        &mut self,
+        message: &ToPartition,
+        room: usize,
+        now: Now,
+    ) -> Result<usize, TxnId> {
+        let grows = |share: &TxnPart, txn: TxnId| {
+            let stretching = share.batch.iter().filter(|op| M::max_growth(op) > 0);
+            let bytes = stretching.map(|op| self.growth(&op)).fold(0, usize::saturating_add);
+            let lacks = room == 0 && share.batch.heads().any(|head| M::grows(head.code));
+            if lacks || bytes > room { Err(txn) } else { Ok(bytes) }
+        };
+        match message {
+            ToPartition::Lock(lock) => grows(&lock.part, lock.txn),
+            ToPartition::Prepare(prepare) => {
+                let images = match &prepare.work {
+                    Prepared::Share(share) => return grows(share, prepare.txn),
+                    Prepared::Images(images) | Prepared::Whole(_, images) => images,
+                };
+                let bytes = |images: &[KeyState]| -> usize {
+                    let held = images.iter().filter_map(|image| image.held.as_ref());
+                    held.map(|held| held.value.bytes()).sum()
+                };
+                if bytes(images) <= room {
+                    return Ok(0);
+                }
+                let claim = |image: &KeyState| LockRequest {
+                    key: LockKey::Key(image.table, image.key.clone()),
+                    access: Access::Read,
+                };
+                let claims: Vec<LockRequest> = images.iter().map(claim).collect();
+                let stamp = self.timestamp(now);
+                let before = self.replica.key_snapshots(&claims, stamp);
+                match bytes(images).saturating_sub(bytes(&before)) > room {
+                    true => Err(prepare.txn),
+                    false => Ok(0),
+                }
+            }
+            _ => Ok(0),
+        }
+    }
+
+    /// Returns the message's transaction if its operations would exceed the cost limit for
+    /// uninterrupted work.
+    ///
+    /// As with [`Partition::needs_memory`], no state is recorded.
+    pub(crate) fn exceeds_cost_limit(&self, message: &ToPartition) -> Option<TxnId> {
+        let (txn, share) = message.part()?;
+        let tables = self.replica.tables();
+        let foreseen = check_estimated_cost::<M>(&share.batch, |table, key| {
+            tables.value_bytes(table, tables.hasher().hash(key), key)
+        });
+        foreseen.is_err().then_some(txn)
+    }
+}

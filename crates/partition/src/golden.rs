@@ -1,0 +1,540 @@
+//! Shared parsing and formatting for the golden tests of replicas, partitions and Buckets.
+//!
+//! A golden test lists inputs and their results in a form that needs no knowledge of the code.
+//! Operations are Redis commands, such as `SET a 1`. Transactions are named by sequence number:
+//!
+//! | Name | Meaning |
+//! | --- | --- |
+//! | `t7` | The first attempt of transaction 7, from node 2 in incarnation 1 |
+//! | `t7/2` | Its second attempt |
+//! | `t7@3` | Transaction 7 from node 3 |
+//! | `t7@3.2` | Transaction 7 from node 3 in incarnation 2 |
+
+mod clients;
+mod nodes;
+mod replica;
+
+use super::PartitionEffect;
+use super::replica::Replica;
+use super::replica::tests::code;
+use quorate_base::ids::Term;
+use quorate_base::ids::{Age, Incarnation, NodeId, PartitionId, TableIndex, TxnId};
+use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::{Batch, Op, OpHead, OpResult, Replies};
+use quorate_commands::Redis;
+use quorate_store::key_state::{HeldValue, KeyState};
+use quorate_store::tables::{Access, KeyHasher};
+use quorate_store::value::ValueBuf;
+use quorate_testkit::golden::{Args, run_all};
+use quorate_txn::lock_requests::locks_for_part;
+use quorate_txn::protocol::{
+    Decide, Decision, LockKey, LockRequest, Prepare, Prepared, ToCoordinator, ToLocks, ToPartition,
+    TxnPart, TxnStatus, Watched,
+};
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::str::FromStr;
+
+/// The error type of a golden test step.
+type Failure = Box<dyn Error>;
+
+/// The version that `WATCH` returned for each key.
+type Versions = BTreeMap<String, u64>;
+
+#[test]
+fn replica_golden_tests() {
+    run_all("tests/golden/replica", replica::Script::new);
+}
+
+#[test]
+fn partition_golden_tests() {
+    run_all("tests/golden/partition", nodes::Script::new);
+}
+
+#[test]
+fn bucket_golden_tests() {
+    run_all("tests/golden/bucket", nodes::Script::new);
+}
+
+#[test]
+fn blocked_client_golden_tests() {
+    run_all("tests/golden/waiters", nodes::Script::new);
+}
+
+/// A transaction ID parsed from a name such as `t7/2`.
+struct TxnArg(TxnId);
+
+impl FromStr for TxnArg {
+    type Err = Failure;
+    fn from_str(word: &str) -> Result<TxnArg, Failure> {
+        let name = word.strip_prefix('t').ok_or("a transaction is t1, t1/2, t1@3 or t1@3.2")?;
+        let (name, of) = name.split_once('@').unwrap_or((name, "2"));
+        let (sequence, attempt) = name.split_once('/').unwrap_or((name, "1"));
+        let (node, life) = of.split_once('.').unwrap_or((of, "1"));
+        Ok(TxnArg(TxnId {
+            node: NodeId(node.parse()?),
+            incarnation: Incarnation(life.parse()?),
+            sequence: sequence.parse()?,
+            attempt: attempt.parse()?,
+        }))
+    }
+}
+
+/// Formats a transaction ID as a name such as `t7/2`.
+fn name(txn: TxnId) -> String {
+    let TxnId { node, incarnation, sequence, attempt } = txn;
+    let attempt = if attempt == 1 { String::new() } else { format!("/{attempt}") };
+    let of = match (node.0, incarnation.0) {
+        (2, 1) => String::new(),
+        (node, 1) => format!("@{node}"),
+        (node, life) => format!("@{node}.{life}"),
+    };
+    format!("t{sequence}{attempt}{of}")
+}
+
+fn names(txns: &[TxnId]) -> String {
+    list(txns.iter().map(|txn| name(*txn)))
+}
+
+/// Joins the items with commas, or returns "nothing" if there are none.
+fn list(things: impl Iterator<Item = String>) -> String {
+    let things: Vec<String> = things.collect();
+    if things.is_empty() { "nothing".to_owned() } else { things.join(", ") }
+}
+
+/// A decision parsed from `commit` or `abort`.
+struct DecisionArg(Decision);
+
+impl FromStr for DecisionArg {
+    type Err = Failure;
+    fn from_str(word: &str) -> Result<DecisionArg, Failure> {
+        match word {
+            "commit" => Ok(DecisionArg(Decision::Commit)),
+            "abort" => Ok(DecisionArg(Decision::Abort)),
+            _ => Err("a verdict is commit or abort".into()),
+        }
+    }
+}
+
+fn ended(verdict: Decision) -> &'static str {
+    match verdict {
+        Decision::Commit => "committed",
+        Decision::Abort => "aborted",
+    }
+}
+
+/// A transaction status parsed from `committed`, `aborted` or `undecided`.
+struct TxnStatusArg(TxnStatus);
+
+impl FromStr for TxnStatusArg {
+    type Err = Failure;
+    fn from_str(word: &str) -> Result<TxnStatusArg, Failure> {
+        match word {
+            "committed" => Ok(TxnStatusArg(TxnStatus::Committed)),
+            "aborted" => Ok(TxnStatusArg(TxnStatus::Aborted)),
+            "undecided" => Ok(TxnStatusArg(TxnStatus::Undecided)),
+            _ => Err("known is committed, aborted or undecided".into()),
+        }
+    }
+}
+
+fn known(knowledge: TxnStatus) -> &'static str {
+    match knowledge {
+        TxnStatus::Committed => "committed",
+        TxnStatus::Aborted => "aborted",
+        TxnStatus::Undecided => "undecided",
+    }
+}
+
+/// Appends an operation to a batch. The argument `x@300` expands to 300 repetitions of `x`.
+fn push(
+    batch: &mut Batch,
+    hasher: KeyHasher,
+    partition: PartitionId,
+    words: &[&str],
+) -> Result<(), Failure> {
+    let (command, args) = words.split_first().ok_or("an operation is a command and its words")?;
+    let code = code(&command.to_lowercase());
+    let args: Vec<Vec<u8>> = args.iter().map(|word| bytes_of(word)).collect::<Result<_, _>>()?;
+    let hash = match args.first() {
+        Some(key) if Redis::scope(code) == Scope::Keys => hasher.hash(key),
+        _ => 0,
+    };
+    let head = OpHead { code, partition, table: TableIndex::default(), resp3: false, hash };
+    batch.push(head, args.iter().map(Vec::as_slice));
+    Ok(())
+}
+
+fn bytes_of(word: &str) -> Result<Vec<u8>, Failure> {
+    match word.split_once('@') {
+        Some((byte, count)) => Ok(byte.repeat(count.parse()?).into_bytes()),
+        None => Ok(word.as_bytes().to_vec()),
+    }
+}
+
+/// Returns whether a golden test command is a Redis command, which is written in upper case.
+fn is_operation(command: &str) -> bool {
+    command.chars().all(|letter| letter.is_ascii_uppercase())
+}
+
+/// Formats an operation, showing only the length of long arguments.
+fn format_op(op: &Op<'_>) -> String {
+    let codes = include_str!("../../commands/src/codes.txt");
+    let is_it = |(code, _): &(&str, &str)| *code == op.head.code.0.to_string();
+    let row = codes.lines().filter_map(|line| line.split_once(' ')).find(is_it);
+    let command = row.map_or("?".to_owned(), |(_, command)| command.to_uppercase());
+    let words = op.args.iter().map(text);
+    std::iter::once(command).chain(words).collect::<Vec<_>>().join(" ")
+}
+
+fn text(bytes: &[u8]) -> String {
+    match bytes.len() {
+        0..=40 => bytes.escape_ascii().to_string(),
+        long => format!("<{long} bytes>"),
+    }
+}
+
+/// Formats a RESP reply as a client would display it.
+fn reply(bytes: &[u8]) -> String {
+    read_reply(bytes).map_or_else(|| text(bytes), |(shown, _)| shown)
+}
+
+fn read_reply(bytes: &[u8]) -> Option<(String, &[u8])> {
+    let end = bytes.windows(2).position(|pair| pair == b"\r\n")?;
+    let (line, rest) = (&bytes[..end], &bytes[end + 2..]);
+    let (kind, line) = line.split_first()?;
+    let line = String::from_utf8_lossy(line).into_owned();
+    match kind {
+        b'-' => Some((format!("-{line}"), rest)),
+        b'$' if line == "-1" => Some(("nil".to_owned(), rest)),
+        b'$' => {
+            let len: usize = line.parse().ok()?;
+            Some((text(rest.get(..len)?), rest.get(len + 2..)?))
+        }
+        b'*' => {
+            let (mut items, mut rest) = (Vec::new(), rest);
+            for _ in 0..line.parse().ok()? {
+                let (item, behind) = read_reply(rest)?;
+                items.push(item);
+                rest = behind;
+            }
+            Some((format!("[{}]", items.join(", ")), rest))
+        }
+        _ => Some((line, rest)),
+    }
+}
+
+fn part(part: OpResult<'_>) -> String {
+    match part {
+        OpResult::Answered(bytes) => reply(bytes),
+        OpResult::NotLeader => "not led here".to_owned(),
+        OpResult::Deferred => "left, to be asked again".to_owned(),
+    }
+}
+
+fn answers(replies: &Replies) -> String {
+    list((0..replies.len()).map(|index| part(replies.result(index))))
+}
+
+/// Parses lock requests: `w.a` writes key `a`, `r.a` reads it, and `w.whole` writes the whole
+/// partition.
+fn claims_from(words: &str) -> Result<Vec<LockRequest>, Failure> {
+    let claim = |word: &str| -> Result<LockRequest, Failure> {
+        let (access, key) = word.split_once('.').ok_or("a claim is r.KEY or w.KEY")?;
+        let access = if access == "w" { Access::Write } else { Access::Read };
+        let granule = match key {
+            "whole" => LockKey::Whole,
+            key => LockKey::Key(TableIndex::default(), key.into()),
+        };
+        Ok(LockRequest { key: granule, access })
+    };
+    words.split_whitespace().map(claim).collect()
+}
+
+fn granule(granule: &LockKey) -> String {
+    match granule {
+        LockKey::Whole => "the whole partition".to_owned(),
+        LockKey::Key(_, key) => text(key),
+    }
+}
+
+fn claim(claim: &LockRequest) -> String {
+    let access = if claim.access == Access::Write { "write" } else { "read" };
+    format!("{} to {access}", granule(&claim.key))
+}
+
+fn claims(claims: &[LockRequest]) -> String {
+    list(claims.iter().map(claim))
+}
+
+/// Parses key states: `a=5` is a key with a value, and `b` is an absent key.
+fn images_from(words: &str) -> Vec<KeyState> {
+    let image = |word: &str| {
+        let (key, value) =
+            word.split_once('=').map_or((word, None), |(key, value)| (key, Some(value)));
+        let held = value.map(|value| HeldValue { value: ValueBuf::string(value), expires: None });
+        KeyState { table: TableIndex::default(), key: key.into(), held, events: Vec::new() }
+    };
+    words.split_whitespace().map(image).collect()
+}
+
+fn image(image: &KeyState) -> String {
+    let key = text(&image.key);
+    match &image.held {
+        Some(held) => match held.expires {
+            Some(at) => format!("{key} = {} until {}", text(held.value.borrow().content()), at.0),
+            None => format!("{key} = {}", text(held.value.borrow().content())),
+        },
+        None => format!("{key} is absent"),
+    }
+}
+
+fn age(txn: TxnId, time: u64) -> Age {
+    Age { time, node: txn.node, tie: txn.sequence }
+}
+
+fn partitions_from(words: &str) -> Result<Vec<PartitionId>, Failure> {
+    words.split_whitespace().map(|word| Ok(PartitionId(word.parse()?))).collect()
+}
+
+fn share(
+    args: &mut Args<'_>,
+    own: PartitionId,
+    hasher: KeyHasher,
+    versions: &Versions,
+) -> Result<TxnPart, Failure> {
+    let locks = claims_from(&args.key("claims", String::new())?)?;
+    let mut watched = Vec::new();
+    for key in args.key("watched", String::new())?.split_whitespace() {
+        let version = *versions.get(key).ok_or("it is not watched")?;
+        watched.push(Watched { table: TableIndex::default(), key: key.into(), version });
+    }
+    let mut batch = Batch::new();
+    for line in args.positional() {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        push(&mut batch, hasher, own, &words)?;
+    }
+    Ok(TxnPart { batch, locks, watched })
+}
+
+/// Parses a prepare and returns it with its lock requests.
+///
+/// ```text
+/// TXN "OPERATION".. [primary=ID] [with="ID.."] [life=LIFE] [term=TERM] [age=TIME] [below=SEQUENCE]
+///     [images="KEY=VALUE.."] [claims="w.KEY.."] [watched="KEY.."] [synced=true] [voters=COUNT]
+/// ```
+fn prepare_from(
+    args: &mut Args<'_>,
+    own: PartitionId,
+    hasher: KeyHasher,
+    versions: &Versions,
+) -> Result<(Prepare, Vec<LockRequest>), Failure> {
+    let TxnArg(txn) = args.next()?;
+    let primary = PartitionId(args.key("primary", own.0)?);
+    let mut participants = partitions_from(&args.key("with", String::new())?)?;
+    participants.extend([own, primary]);
+    participants.sort_unstable();
+    participants.dedup();
+    let time = args.key("age", txn.sequence)?;
+    let term: u64 = args.key("term", 0)?;
+    let images = images_from(&args.key("images", String::new())?);
+    let (primary_incarnation, done_below) =
+        (Incarnation(args.key("life", 1)?), args.key("below", 0)?);
+    let (synced, voters) = (args.key("synced", false)?, args.key("voters", 0)?);
+    let is_direct = args.key("direct", false)?;
+    let pinned = Some(quorate_base::ids::Millis(args.key("pinned", 0)?));
+    let mut share = share(args, own, hasher, versions)?;
+    share.locks.extend(images.iter().map(|image| LockRequest {
+        key: LockKey::Key(image.table, image.key.clone()),
+        access: Access::Write,
+    }));
+    let claims = locks_for_part::<Redis>(&share);
+    let work = match (images.is_empty(), share.batch.is_empty()) {
+        (true, _) => Prepared::Share(share),
+        (false, true) => Prepared::Images(images),
+        (false, false) => Prepared::Whole(share.batch, images),
+    };
+    let prepare = Prepare {
+        txn,
+        age: age(txn, time),
+        primary,
+        primary_incarnation,
+        participants: participants.into(),
+        voters,
+        checked: pinned.filter(|stamp| stamp.0 > 0),
+        synced,
+        term: (term > 0).then_some(Term(term)),
+        work,
+        done_below,
+        is_direct,
+        is_group: false,
+    };
+    Ok((prepare, claims))
+}
+
+/// Formats a replica's keys, intents and unconfirmed commits, one per line.
+fn contents(replica: &Replica<Redis>) -> Vec<String> {
+    let mut lines = Vec::new();
+    for table in TableIndex::all() {
+        replica.tables().for_each(table, &mut |item| {
+            let expires = item.expires().map_or(String::new(), |at| format!(" until {}", at.0));
+            let place =
+                if table.index() == 0 { String::new() } else { format!(" in table {table}") };
+            lines.push(format!(
+                "{} = {}{expires}{place}",
+                text(item.key()),
+                text(item.value().content())
+            ));
+        });
+    }
+    lines.sort_unstable();
+    if lines.is_empty() {
+        lines.push("no keys".to_owned());
+    }
+    for (txn, intent) in replica.intents().iter() {
+        lines.push(format!(
+            "{}intent of {}, prepared at {}, primary p{}: {}",
+            if intent.is_applied() { "applied " } else { "" },
+            name(*txn),
+            intent.since.0,
+            intent.primary,
+            claims(&intent.claims())
+        ));
+    }
+    for (txn, outcome) in &replica.outcomes().by_commit() {
+        let waits = list(outcome.unconfirmed.iter().map(|id| format!("p{id}")));
+        lines.push(format!("commit of {}, not confirmed by {waits}", name(*txn)));
+    }
+    lines
+}
+
+fn effect(effect: &PartitionEffect) -> String {
+    match effect {
+        PartitionEffect::Coordinator(node, message) => {
+            format!("to node {node}: {}", to_coordinator(message))
+        }
+        PartitionEffect::Partition(id, message) => format!("to p{id}: {}", to_partition(message)),
+        PartitionEffect::Replica(node, id, message) => {
+            format!("to p{id} on node {node}: {}", to_partition(message))
+        }
+        PartitionEffect::Locks(message) => format!("to the lock manager: {}", to_locks(message)),
+        PartitionEffect::Wake(waiter) if waiter.is_drained() => {
+            format!("to client {} of node {}: the key is empty", waiter.client, waiter.node)
+        }
+        PartitionEffect::Wake(waiter) => {
+            format!("to client {} of node {}: it may come", waiter.client, waiter.node)
+        }
+    }
+}
+
+fn to_coordinator(message: &ToCoordinator) -> String {
+    match message {
+        ToCoordinator::Granted { txn, term, stamp, replies, images, .. } => {
+            let mut line = format!("{} locked in term {} at {}", name(*txn), term.0, stamp.0);
+            if !replies.is_empty() {
+                line += &format!(", reads {}", answers(replies));
+            }
+            if !images.is_empty() {
+                line += &format!(", {}", list(images.iter().map(image)));
+            }
+            line
+        }
+        ToCoordinator::Voted { txn, vote: Some(replies), .. } => {
+            format!("{} votes yes, replies {}", name(*txn), answers(replies))
+        }
+        ToCoordinator::Voted { txn, vote: None, .. } => format!("{} votes no", name(*txn)),
+        ToCoordinator::Changed { txn } => format!("{} has lost a watched key", name(*txn)),
+        ToCoordinator::OutOfMemory { txn } => {
+            format!("{} needs memory that there is not", name(*txn))
+        }
+        ToCoordinator::CostLimit { txn } => format!("{} asks for too much", name(*txn)),
+        ToCoordinator::Busy { txn } => format!("{} meets a busy script", name(*txn)),
+        ToCoordinator::Stuck { txn } => format!("{} meets an intent in doubt", name(*txn)),
+        ToCoordinator::LargeReplies { txn } => format!("{} may have long replies", name(*txn)),
+        ToCoordinator::Expiring { txn } => format!("{} needs a timestamp", name(*txn)),
+        ToCoordinator::Pending { txn, .. } => format!("the poll of {} has arrived", name(*txn)),
+        ToCoordinator::Decided { txn, decision } => {
+            format!("{} is decided: {}", name(*txn), ended(*decision))
+        }
+        ToCoordinator::NotLeader { txn, partition } => {
+            format!("{} was not taken by p{partition}", name(*txn))
+        }
+        ToCoordinator::Confirmed { txn, held: true, .. } => {
+            format!("{} held its locks", name(*txn))
+        }
+        ToCoordinator::Confirmed { txn, held: false, .. } => {
+            format!("{} did not hold its locks", name(*txn))
+        }
+        ToCoordinator::Wound { txn } => format!("{} is wounded", name(*txn)),
+        ToCoordinator::QueryStatus { txn, requester } => {
+            format!("p{requester} asks what became of {}", name(*txn))
+        }
+    }
+}
+
+fn to_partition(message: &ToPartition) -> String {
+    match message {
+        ToPartition::Decide(Decide { txn, decision, primary, .. }) => {
+            format!("{} {} at p{primary}", name(*txn), ended(*decision))
+        }
+        ToPartition::Resolve { txn, requester, primary_incarnation } => {
+            let life = match *primary_incarnation {
+                Incarnation::REPLICATED => String::new(),
+                Incarnation(life) => format!(" in life {life} of your node"),
+            };
+            format!("p{requester} asks its primary what became of {}{life}", name(*txn))
+        }
+        ToPartition::Poll { txn, .. } => format!("vote on {} now", name(*txn)),
+        ToPartition::Polled { txn, from, status } => {
+            format!("the log of p{from} says of {}: {}", name(*txn), known(*status))
+        }
+        ToPartition::Lost { txn } => format!("the outcome of {} was lost", name(*txn)),
+        ToPartition::QueryStatus { txn, requester } => {
+            format!("p{requester} asks a participant what it knows of {}", name(*txn))
+        }
+        ToPartition::Status { txn, from, status } => {
+            format!("p{from} knows of {}: {}", name(*txn), known(*status))
+        }
+        ToPartition::Applied { floors, txns, from } => {
+            let floors = floors.iter().map(|floor| format!("all below t{}", floor.sequence));
+            format!("p{from} has applied {}", list(floors.chain(txns.iter().copied().map(name))))
+        }
+        ToPartition::Votes { txns, from } => format!("p{from} votes for {}", names(txns)),
+        ToPartition::Lock(lock) => format!("lock {}", name(lock.txn)),
+        ToPartition::Extend(lock, _) => format!("lock more for {}", name(lock.txn)),
+        ToPartition::FollowerRead(referral) => {
+            format!("show the keys of {}", name(referral.lock.txn))
+        }
+        ToPartition::Busy { txn } => format!("{} is busy", name(*txn)),
+        ToPartition::Prepare(prepare) => format!("prepare {}", name(prepare.txn)),
+        ToPartition::Confirm { txn, .. } => format!("confirm {}", name(*txn)),
+        ToPartition::CoordinatorStatus { txn, status } => {
+            format!("the Coordinator knows of {}: {}", name(*txn), known(*status))
+        }
+    }
+}
+
+fn to_locks(message: &ToLocks) -> String {
+    match message {
+        ToLocks::Acquire(acquire) => {
+            let who = acquire.owner.map_or("an operation".to_owned(), name);
+            let held = match acquire.holders.is_empty() {
+                true => String::new(),
+                false => {
+                    let holders = acquire.holders.iter();
+                    let held = holders
+                        .map(|(what, held)| format!("{} by {}", granule(what), name(held.txn)));
+                    format!("; held: {}", list(held))
+                }
+            };
+            format!("request {}, {who} wants {}{held}", acquire.ticket.0, claims(&acquire.locks))
+        }
+        ToLocks::Cancel { ticket, .. } => format!("request {} is given up", ticket.0),
+        ToLocks::Released { granules, txn, .. } => {
+            format!("{} releases {}", name(*txn), list(granules.iter().map(granule)))
+        }
+        ToLocks::Uncontended { granules, .. } => {
+            format!("nothing waits for {}", list(granules.iter().map(granule)))
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Blocked clients in the Bucket golden tests. Each client action is a separate step, so tests can
+//! interleave it with any other event.
+
+use super::Failure;
+use super::nodes::Script;
+use super::reply;
+use quorate_base::ids::{NodeId, PartitionId, TableIndex};
+use quorate_batch::Replies;
+use quorate_cluster::slots::{SlotMap, SlotRanges};
+use quorate_commands::argv::ArgvBuf;
+use quorate_commands::blocked::{BlockedCall, Pop};
+use quorate_commands::plan::RoutingContext;
+use quorate_commands::spec;
+use quorate_store::waiters::Waiter;
+use quorate_testkit::golden::Args;
+
+/// The labels that identify the purpose of a client's batch.
+const ASKS: &str = "asks";
+const POPS: &str = "pops";
+const LEAVES: &str = "leaves";
+
+/// The node of all test clients. It has no partitions.
+const AT: NodeId = NodeId(9);
+
+impl Script {
+    /// Runs one client step against the leader on node `on`.
+    ///
+    /// - `block CLIENT COMMAND..`: starts a blocking command.
+    /// - `pop CLIENT`: pops after a wake-up.
+    /// - `again CLIENT`: registers with the leaders that do not know the client.
+    /// - `lose CLIENT`: notifies the client of a leader change.
+    /// - `leave CLIENT`: disconnects the client or times it out.
+    pub(super) fn client(
+        &mut self,
+        step: &str,
+        args: &mut Args<'_>,
+        on: NodeId,
+    ) -> Result<(), Failure> {
+        let client: u64 = args.next()?;
+        let atlas = SlotMap::new(SlotRanges::new(1), |_| 0);
+        let (hasher, table) = (self.hasher, TableIndex::default());
+        let placing = RoutingContext {
+            slot_map: &atlas,
+            hasher,
+            table,
+            resp3: false,
+            key_bytes_max: usize::MAX,
+        };
+        if step == "block" {
+            let words = args.positional();
+            let argv: ArgvBuf = words.iter().map(|word| word.as_bytes()).collect();
+            let spec = spec::lookup(argv.argv().name()).ok_or("no such command")?;
+            let call = BlockedCall::new(spec, argv.argv(), &placing);
+            let (mut call, _) = call.ok_or("it does not wait")?;
+            call.set_waiter(Waiter { node: AT, worker: 0, client, call: 1, key: 0 });
+            self.clients.insert(client, call);
+        }
+        let call = self.clients.get_mut(&client).ok_or("no such client")?;
+        let batches = match step {
+            "block" | "again" => call.join_requests(),
+            "lose" => {
+                call.on_queues_lost(|_| true);
+                return Ok(());
+            }
+            "leave" => {
+                let batches = call.leave();
+                self.clients.remove(&client);
+                batches
+            }
+            _ => {
+                let (batch, at) = match call.pop(&placing) {
+                    Pop::One(_, batch, at) => (batch, at),
+                    // Golden tests have no Coordinator, so a pop from a later key runs as one
+                    // batch. Its guards cannot stop it: use this only where the earlier keys are
+                    // empty.
+                    Pop::Transaction(mut work, _) => {
+                        let mut batch = work.parts.pop().ok_or("no share")?.1.batch;
+                        let at = batch.len() - 1;
+                        for (_, leaves) in call.leave() {
+                            leaves.iter().for_each(|op| batch.push_op(&op));
+                        }
+                        (batch, at)
+                    }
+                    Pop::Rejected(error) => return Err(error.into()),
+                };
+                return self.execute(on, format!("client {client} {POPS} {at}"), batch);
+            }
+        };
+        let what = if step == "leave" { LEAVES } else { ASKS };
+        for (partition, batch) in batches {
+            self.execute(on, format!("client {client} {what} {partition}"), batch)?;
+        }
+        Ok(())
+    }
+
+    /// Handles the replies to a client's batch.
+    pub(super) fn client_answered(
+        &mut self,
+        on: NodeId,
+        what: &str,
+        replies: &Replies,
+    ) -> Result<(), Failure> {
+        let mut words = what.split(' ').skip(1);
+        let (client, what, number) = match (words.next(), words.next(), words.next()) {
+            (Some(client), Some(what), Some(number)) => (client, what, number),
+            _ => return Err("a client's batch has three words".into()),
+        };
+        let Some(call) = self.clients.get_mut(&client.parse()?) else { return Ok(()) };
+        let line = match what {
+            ASKS => match call.on_join_replies(PartitionId(number.parse()?), replies) {
+                Ok(()) if call.is_due() => "may come at once".to_owned(),
+                Ok(()) => "waits".to_owned(),
+                Err(error) => reply(&error),
+            },
+            POPS => {
+                let (answer, has_left) =
+                    call.parse_replies(replies, number.parse()?, replies.len());
+                match call.on_attempt_reply(&answer, has_left.then_some(PartitionId(0))) {
+                    true => {
+                        let line = reply(&answer);
+                        self.clients.remove(&client.parse()?);
+                        line
+                    }
+                    false => "finds nothing".to_owned(),
+                }
+            }
+            _ => return Ok(()),
+        };
+        self.print(on, &format!("client {client}: {line}"))
+    }
+
+    /// Delivers a leader's wake-up to a blocked client.
+    pub(super) fn wake_client(&mut self, waiter: &Waiter) {
+        if let Some(call) = self.clients.get_mut(&waiter.client) {
+            call.wake(waiter);
+        }
+    }
+}

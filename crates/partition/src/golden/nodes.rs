@@ -1,0 +1,582 @@
+//! The golden test runner for the Bucket of one node, or of three nodes that replicate every
+//! partition.
+//!
+//! Raft messages, disk syncs and lock grants complete immediately unless the test holds them back.
+//! Messages to Coordinators and other partitions are printed, and the test supplies the responses.
+
+use super::{
+    DecisionArg, Failure, TxnArg, TxnStatusArg, Versions, age, contents, effect, format_op,
+    is_operation, name, part, prepare_from, push, share,
+};
+use crate::bucket::{Bucket, Executed, Outbox, Parked};
+use crate::replica::Replica;
+use crate::{Partition, PartitionEffect};
+use quorate_base::ids::Term;
+use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId};
+use quorate_batch::{Batch, Replies};
+use quorate_cluster::topology::{Placement, Topology};
+use quorate_commands::Redis;
+use quorate_commands::blocked::BlockedCall;
+use quorate_commands::transaction::read_versions;
+use quorate_consensus::{Group, GroupConfig, Recovered, ReplicaId};
+use quorate_store::tables::KeyHasher;
+use quorate_testkit::golden::Args;
+use quorate_txn::lock_queue::{LockEffect, LockQueue};
+use quorate_txn::protocol::{Decide, Lock, Mode, ToPartition};
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Write;
+use std::sync::Arc;
+
+/// The interval between raft ticks, in ms.
+const RAFT_TICK_MS: u64 = 25;
+
+/// The time in ms at which every test starts. All partitions have a leader by then.
+const BEGIN_MS: u64 = 1_000;
+
+/// A simulated node: its Bucket, its lock manager and its injected faults.
+struct Node {
+    bucket: Bucket<Redis>,
+    locks: LockQueue,
+    /// The label of each parked batch.
+    waiting: BTreeMap<Parked, String>,
+    unsynced: VecDeque<(PartitionId, u64)>,
+    disk_held: bool,
+    locks_held: bool,
+    /// Whether all messages to and from this node are dropped.
+    cut_off: bool,
+    /// Whether the node's process is paused.
+    stopped: bool,
+}
+
+pub(crate) struct Script {
+    pub(super) hasher: KeyHasher,
+    mono: u64,
+    /// The offset by which each node's wall clock is ahead, in ms.
+    ahead: BTreeMap<NodeId, u64>,
+    nodes: BTreeMap<NodeId, Node>,
+    versions: Versions,
+    /// The blocked clients, by ID.
+    pub(super) clients: BTreeMap<u64, BlockedCall>,
+    batches: usize,
+    output: String,
+}
+
+impl Script {
+    pub(crate) fn new() -> Script {
+        Script {
+            hasher: KeyHasher::new(7),
+            mono: 0,
+            ahead: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            versions: Versions::new(),
+            clients: BTreeMap::new(),
+            batches: 0,
+            output: String::new(),
+        }
+    }
+
+    /// Starts a cluster. If `logged` is true, every node replicates every partition; otherwise each
+    /// partition is in memory on one node.
+    fn start(&mut self, nodes: u16, partitions: u16, logged: bool) -> Result<(), Failure> {
+        let life = Incarnation(1);
+        let ids: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
+        let partitions: Vec<PartitionId> = (0..partitions).map(PartitionId).collect();
+        let home = |id: &PartitionId| ids[id.index() % ids.len()];
+        let holders = |id: &PartitionId| {
+            let mut nodes = ids.clone();
+            nodes.rotate_left(id.index() % ids.len());
+            nodes.truncate(if logged { ids.len() } else { 1 });
+            nodes
+        };
+        let placement = Arc::new(Placement::new(partitions.iter().map(holders).collect()));
+        for &node in &ids {
+            let owned = partitions.iter().copied().filter(|id| !logged && home(id) == node);
+            let owned: Vec<PartitionId> = owned.collect();
+            let topology = Arc::new(Topology::new(placement.clone()));
+            let mut bucket = Bucket::new(node, life, topology, &owned, self.hasher, 0, 1_000);
+            for &id in partitions.iter().filter(|_| logged) {
+                let voters = ids.iter().map(|node| ReplicaId::new(*node, 1)).collect();
+                let setup = GroupConfig::new(ReplicaId::new(node, 1), voters, u64::from(id.0));
+                let group = Group::new(&setup, Recovered::default(), 0)?;
+                let replica = Replica::new(id, self.hasher);
+                bucket.place(Partition::replicated(id, node, life, replica, group));
+            }
+            let (waiting, unsynced) = (BTreeMap::new(), VecDeque::new());
+            let (disk_held, locks_held, cut_off, stopped) = (false, false, false, false);
+            let locks = LockQueue::new();
+            let one =
+                Node { bucket, locks, waiting, unsynced, disk_held, locks_held, cut_off, stopped };
+            self.nodes.insert(node, one);
+        }
+        for &one in &ids {
+            let now = self.now(one);
+            let node = self.node(one)?;
+            for &other in ids.iter().filter(|other| **other != one) {
+                node.bucket.node_up(other, life, &mut Outbox::default());
+            }
+            node.bucket.form(now);
+        }
+        self.pass_until(BEGIN_MS)
+    }
+
+    fn node(&mut self, id: NodeId) -> Result<&mut Node, Failure> {
+        self.nodes.get_mut(&id).ok_or_else(|| format!("there is no node {id}").into())
+    }
+
+    fn now(&self, node: NodeId) -> Now {
+        let ahead = self.ahead.get(&node).copied().unwrap_or(0);
+        Now { wall: Millis(self.mono + ahead), mono: self.mono }
+    }
+
+    pub(super) fn print(&mut self, node: NodeId, line: &str) -> Result<(), Failure> {
+        match self.nodes.len() {
+            1 => writeln!(self.output, "{line}")?,
+            _ => writeln!(self.output, "n{node}: {line}")?,
+        }
+        Ok(())
+    }
+
+    /// Executes the actions in a Bucket's outbox, except those that are held back. Returns whether
+    /// any progress was made.
+    fn process_outbox(&mut self, id: NodeId, out: Outbox) -> Result<bool, Failure> {
+        let now = self.now(id);
+        let mut progressed = false;
+        for (of, node, term) in &out.leaders {
+            self.node(id)?.bucket.liveness().topology.learn(*of, *node, *term);
+            if *node == id {
+                self.print(id, &format!("leads p{of} from term {}", term.0))?;
+            }
+        }
+        for (parked, batch, replies) in out.completed {
+            let waiting = self.node(id)?.waiting.remove(&parked).ok_or("it did not wait")?;
+            self.answered(id, &waiting, &batch, &replies)?;
+        }
+        for one in out.effects {
+            self.print(id, &effect(&one))?;
+            if let PartitionEffect::Locks(message) = one {
+                self.node(id)?.locks.push(message);
+                progressed = true;
+            } else if let PartitionEffect::Wake(waiter) = one {
+                self.wake_client(&waiter);
+            }
+        }
+        for (to, of, message) in out.raft {
+            let cut_off = self.node(id)?.cut_off;
+            let Some(there) = self.nodes.get_mut(&to) else { continue };
+            if !cut_off && !there.cut_off && !there.stopped {
+                there.bucket.raft(of, &message, now)?;
+            }
+            progressed = true;
+        }
+        let node = self.node(id)?;
+        node.unsynced.extend(out.persists.into_iter().map(|(of, persist)| (of, persist.number)));
+        progressed |= node.sync() | self.work(id)?;
+        if let Some(why) = out.fatal {
+            self.print(id, &format!("stops: {why}"))?;
+        }
+        Ok(progressed)
+    }
+
+    /// Runs a node's lock manager and delivers its grants.
+    fn work(&mut self, id: NodeId) -> Result<bool, Failure> {
+        let node = self.node(id)?;
+        if node.locks_held {
+            return Ok(false);
+        }
+        let mut effects = Vec::new();
+        node.locks.work(&mut { usize::MAX }, &mut effects);
+        self.granted(id, effects)
+    }
+
+    fn granted(&mut self, id: NodeId, effects: Vec<LockEffect>) -> Result<bool, Failure> {
+        let any = !effects.is_empty();
+        for effect in effects {
+            match effect {
+                LockEffect::Wound { txn } => {
+                    self.print(id, &format!("the lock manager wounds {}", name(txn)))?;
+                }
+                LockEffect::Grant { partition, ticket } => {
+                    self.print(id, &format!("the lock manager grants request {}", ticket.0))?;
+                    let (now, mut out) = (self.now(id), Outbox::default());
+                    self.node(id)?.bucket.granted(partition, ticket, now, &mut out);
+                    self.process_outbox(id, out)?;
+                }
+            }
+        }
+        Ok(any)
+    }
+
+    /// Flushes all running nodes until none makes progress.
+    fn run_until_idle(&mut self) -> Result<(), Failure> {
+        loop {
+            let mut progressed = false;
+            let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
+            for id in ids {
+                let now = self.now(id);
+                let node = self.node(id)?;
+                if node.stopped {
+                    continue;
+                }
+                let mut out = Outbox::default();
+                node.bucket.flush(now, &mut out);
+                progressed |= self.process_outbox(id, out)?;
+            }
+            if !progressed {
+                return Ok(());
+            }
+        }
+    }
+
+    fn pass_until(&mut self, until: u64) -> Result<(), Failure> {
+        while self.mono < until {
+            self.mono = until.min(self.mono + RAFT_TICK_MS);
+            let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
+            for id in ids {
+                let now = self.now(id);
+                let node = self.node(id)?;
+                if !node.stopped {
+                    node.bucket.tick_raft(now);
+                }
+            }
+            self.run_until_idle()?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn execute(
+        &mut self,
+        id: NodeId,
+        what: String,
+        batch: Batch,
+    ) -> Result<(), Failure> {
+        let (now, mut out) = (self.now(id), Outbox::default());
+        match self.node(id)?.bucket.execute(batch, Replies::default(), now, &mut out) {
+            Executed::Done(batch, replies) => self.answered(id, &what, &batch, &replies)?,
+            Executed::Parked(parked) => {
+                if !what.starts_with("client ") {
+                    self.print(id, &format!("{what}: waits"))?;
+                }
+                self.node(id)?.waiting.insert(parked, what);
+            }
+        }
+        self.process_outbox(id, out)?;
+        Ok(())
+    }
+
+    fn answered(
+        &mut self,
+        id: NodeId,
+        what: &str,
+        batch: &Batch,
+        replies: &Replies,
+    ) -> Result<(), Failure> {
+        if what.starts_with("client ") {
+            return self.client_answered(id, what, replies);
+        }
+        if batch.len() == 1 {
+            return self.print(id, &format!("{what}: {}", part(replies.result(0))));
+        }
+        self.print(id, &format!("{what}: answered"))?;
+        for (index, op) in batch.iter().enumerate() {
+            let reply = part(replies.result(index));
+            self.print(id, &format!("  {}: {reply}", format_op(&op)))?;
+        }
+        Ok(())
+    }
+
+    fn message(
+        &mut self,
+        command: &str,
+        args: &mut Args<'_>,
+        to: PartitionId,
+    ) -> Result<ToPartition, Failure> {
+        let (hasher, versions) = (self.hasher, &self.versions);
+        if command == "prepare" {
+            let (prepare, _) = prepare_from(args, to, hasher, versions)?;
+            return Ok(ToPartition::Prepare(Box::new(prepare)));
+        }
+        if matches!(command, "applied" | "floors" | "votes") {
+            let from = PartitionId(args.key("from", 1)?);
+            let txns = args.positional().into_iter().map(|word| Ok(word.parse::<TxnArg>()?.0));
+            let txns = txns.collect::<Result<_, Failure>>()?;
+            return Ok(match command {
+                "votes" => ToPartition::Votes { txns, from },
+                "floors" => ToPartition::Applied { floors: txns, txns: Vec::new(), from },
+                _ => ToPartition::Applied { floors: Vec::new(), txns, from },
+            });
+        }
+        let TxnArg(txn) = args.next()?;
+        let requester = PartitionId(args.key("asker", 1)?);
+        Ok(match command {
+            "lock" => {
+                let mode = match args.key("mode", "read".to_owned())?.as_str() {
+                    "read" => Mode::Read,
+                    "write" => Mode::Write,
+                    "gather" => Mode::ReadModifyWrite,
+                    _ => return Err("a mode is read, write or gather".into()),
+                };
+                let time = args.key("age", txn.sequence)?;
+                let done_below = args.key("below", 0)?;
+                let pinned = Some(Millis(args.key("pinned", 0)?)).filter(|stamp| stamp.0 > 0);
+                let part = share(args, to, hasher, versions)?;
+                let age = age(txn, time);
+                let lock = Box::new(Lock { txn, age, mode, part, done_below, pinned });
+                match pinned {
+                    Some(_) => ToPartition::Extend(lock, Term(1)),
+                    None => ToPartition::Lock(lock),
+                }
+            }
+            // `decide` requests a decision from the primary; `output` announces the outcome to a
+            // participant.
+            "decide" | "told" => {
+                let deciding = command == "decide";
+                let own = if deciding { to.0 } else { 1 };
+                let primary = PartitionId(args.key("primary", own)?);
+                let DecisionArg(decision) = args.next()?;
+                ToPartition::Decide(Decide { txn, decision, primary, deciding })
+            }
+            "confirm" => ToPartition::Confirm { txn, term: Term(args.key("term", 1)?) },
+            "resolve" => {
+                let primary_incarnation = Incarnation(args.key("life", 0)?);
+                ToPartition::Resolve { txn, requester, primary_incarnation }
+            }
+            // `urge` is a poll from the Coordinator; `poll` is one from the primary.
+            "urge" => ToPartition::Poll { txn, requester: None },
+            "poll" => ToPartition::Poll { txn, requester: Some(requester) },
+            "polled" => {
+                let TxnStatusArg(status) = args.next()?;
+                ToPartition::Polled { txn, from: PartitionId(args.key("from", 1)?), status }
+            }
+            "lost" => ToPartition::Lost { txn },
+            "inquire" => ToPartition::QueryStatus { txn, requester },
+            "knows" => {
+                let TxnStatusArg(status) = args.next()?;
+                ToPartition::Status { txn, from: PartitionId(args.key("from", 2)?), status }
+            }
+            "coordinator" => {
+                let TxnStatusArg(status) = args.next()?;
+                ToPartition::CoordinatorStatus { txn, status }
+            }
+            other => return Err(format!("no command {other}").into()),
+        })
+    }
+
+    /// Delivers a liveness event about another node to node `on`.
+    fn liveness_event(
+        &mut self,
+        command: &str,
+        args: &mut Args<'_>,
+        on: NodeId,
+    ) -> Result<(), Failure> {
+        let other = NodeId(args.next()?);
+        let life: u64 = args.key("life", 1)?;
+        let ended: u64 = args.key("ended", 0)?;
+        let now = self.now(on);
+        let mut out = Outbox::default();
+        let bucket = &mut self.node(on)?.bucket;
+        match command {
+            "up" => bucket.node_up(other, Incarnation(life), &mut out),
+            "down" => {
+                let ended = (ended > 0).then_some(Incarnation(ended));
+                bucket.node_down(other, ended, &mut out);
+            }
+            "suspect" => bucket.node_suspected(other, now, &mut out),
+            "busy" => bucket.node_busy(other, now),
+            "trust" => bucket.node_trusted(other),
+            "died" => bucket.leader_died(other, now),
+            _ => return Err(format!("no command {command}").into()),
+        }
+        self.process_outbox(on, out)?;
+        Ok(())
+    }
+
+    /// Pauses or resumes a node's disk, lock manager, network or process.
+    fn hold(&mut self, args: &mut Args<'_>, on: NodeId, held: bool) -> Result<(), Failure> {
+        let what: String = args.next()?;
+        let node = self.node(on)?;
+        match what.as_str() {
+            "disk" => node.disk_held = held,
+            "locks" => node.locks_held = held,
+            "messages" => node.cut_off = held,
+            "process" => node.stopped = held,
+            other => return Err(format!("{other} cannot be held").into()),
+        }
+        node.sync();
+        self.work(on)?;
+        Ok(())
+    }
+}
+
+impl Node {
+    fn sync(&mut self) -> bool {
+        if self.disk_held {
+            return false;
+        }
+        let any = !self.unsynced.is_empty();
+        for (of, number) in self.unsynced.drain(..) {
+            self.bucket.persisted(of, number);
+        }
+        any
+    }
+}
+
+impl goldenscript::Runner for Script {
+    type Command = goldenscript::Command;
+
+    fn run(
+        &mut self,
+        command: &goldenscript::Command,
+        _: &goldenscript::Context,
+    ) -> Result<String, Failure> {
+        let mut args = Args::new(command);
+        let on = NodeId(args.key("on", 1)?);
+        let to = PartitionId(args.key("p", 0)?);
+        let now = self.now(on);
+        match command.name.as_str() {
+            // - `memory [partitions=N]`: one node with unreplicated in-memory partitions.
+            // - `log`: one node with single-replica logs.
+            // - `copies`: three nodes, each with a replica of every partition.
+            "memory" => self.start(1, args.key("partitions", 1)?, false)?,
+            "log" => self.start(1, args.key("partitions", 1)?, true)?,
+            "copies" => self.start(3, args.key("partitions", 1)?, true)?,
+            operation if is_operation(operation) => {
+                let mut words = vec![operation];
+                words.extend(args.positional());
+                let mut batch = Batch::new();
+                push(&mut batch, self.hasher, to, &words)?;
+                let what = format_op(&batch.op(0));
+                self.execute(on, what, batch)?;
+            }
+            // `pipeline "SET a 1" "p1 GET b"..`: sends commands as one batch. A prefix such as `p1`
+            // selects another partition.
+            "pipeline" => {
+                let mut batch = Batch::new();
+                for line in args.positional() {
+                    let mut words: Vec<&str> = line.split_whitespace().collect();
+                    let at = words[0].strip_prefix('p').and_then(|id| id.parse().ok());
+                    if at.is_some() {
+                        words.remove(0);
+                    }
+                    let at = PartitionId(at.unwrap_or(to.0));
+                    push(&mut batch, self.hasher, at, &words)?;
+                }
+                self.batches += 1;
+                let what = format!("batch {}", self.batches);
+                self.execute(on, what, batch)?;
+            }
+            // `watch KEY`: watches the key and stores its version.
+            "watch" => {
+                let key: String = args.next()?;
+                let mut batch = Batch::new();
+                push(&mut batch, self.hasher, to, &["WATCH", &key])?;
+                let mut out = Outbox::default();
+                let bucket = &mut self.node(on)?.bucket;
+                let executed = bucket.execute(batch, Replies::default(), now, &mut out);
+                let Executed::Done(_, replies) = executed else {
+                    return Err("it waits".into());
+                };
+                let versions = read_versions(replies.get(0)).ok_or("no version")?;
+                self.versions.insert(key, versions[0]);
+                self.process_outbox(on, out)?;
+            }
+            step @ ("block" | "pop" | "again" | "lose" | "leave") => {
+                self.client(step, &mut args, on)?;
+            }
+            "up" | "down" | "suspect" | "busy" | "trust" | "died" => {
+                self.liveness_event(&command.name, &mut args, on)?;
+            }
+            // `forwarded MS COMMAND..`: runs a write whose sender may time out after MS.
+            "forwarded" => {
+                let deadline = now.mono + args.next::<u64>()?;
+                let (mut batch, mut out) = (Batch::new(), Outbox::default());
+                push(&mut batch, self.hasher, to, &args.positional())?;
+                let what = format_op(&batch.op(0));
+                let node = self.node(on)?;
+                let executed = node.bucket.execute(batch, Replies::default(), now, &mut out);
+                let Executed::Parked(parked) = executed else {
+                    return Err("the write does not wait".into());
+                };
+                node.bucket.note_deadline(parked, deadline);
+                node.waiting.insert(parked, what);
+                self.process_outbox(on, out)?;
+            }
+            "hold" => self.hold(&mut args, on, true)?,
+            "release" => self.hold(&mut args, on, false)?,
+            "pass" => {
+                let ms: u64 = args.next()?;
+                self.pass_until(self.mono + ms)?;
+            }
+            // `ahead MS`: sets the node's wall clock ahead by MS.
+            "ahead" => {
+                let ms = args.next()?;
+                self.ahead.insert(on, ms);
+            }
+            "tick" => {
+                let mut out = Outbox::default();
+                let node = self.node(on)?;
+                node.bucket.tick(now, &mut out);
+                let mut effects = Vec::new();
+                node.locks.tick(&mut effects);
+                self.process_outbox(on, out)?;
+                self.granted(on, effects)?;
+            }
+            "hand_over" => {
+                let left = self.node(on)?.bucket.hand_over();
+                self.print(on, &format!("{left} to hand over"))?;
+            }
+            "prefer" => {
+                let node = NodeId(args.next()?);
+                let begins = self.node(on)?.bucket.prefer(to, node);
+                self.print(on, if begins { "hands over" } else { "does not lead it" })?;
+            }
+            "room" => {
+                let bytes = args.next()?;
+                self.node(on)?.bucket.allow_growth(bytes);
+            }
+            "replies" => {
+                let bytes = args.next()?;
+                self.node(on)?.bucket.reply_bytes_max(bytes);
+            }
+            "led" => {
+                let mut lines = Vec::new();
+                for (id, node) in &self.nodes {
+                    if node.stopped {
+                        lines.push(format!("node {id} stands still"));
+                        continue;
+                    }
+                    let led = node.bucket.partitions().filter(|one| one.is_led_here());
+                    let led = led.map(|one| format!("p{} in term {}", one.id(), one.term().0));
+                    lines.push(format!("node {id} leads {}", super::list(led)));
+                }
+                lines.iter().try_for_each(|line| writeln!(self.output, "{line}"))?;
+            }
+            // `show [p=ID] [on=NODE]`: prints the contents of that replica.
+            "show" => {
+                let bucket = &self.node(on)?.bucket;
+                let partition = bucket.partition(to).ok_or("it is not here")?;
+                let lines = contents(partition.replica());
+                let rest = bucket.is_idle();
+                for line in lines {
+                    self.print(on, &line)?;
+                }
+                if !rest {
+                    self.print(on, "not at rest")?;
+                }
+            }
+            other => {
+                let (late, time_left) = (args.key("late", false)?, args.key("time_left", false)?);
+                let message = self.message(other, &mut args, to)?;
+                let mut out = Outbox::default();
+                let bucket = &mut self.node(on)?.bucket;
+                match late {
+                    true => bucket.handle_late(to, message, time_left, now, &mut out),
+                    false => bucket.handle(to, message, now, &mut out),
+                }
+                self.process_outbox(on, out)?;
+            }
+        }
+        args.end()?;
+        self.run_until_idle()?;
+        Ok(std::mem::take(&mut self.output))
+    }
+}

@@ -1,0 +1,156 @@
+//! Recovery of an outcome after the primary has lost its state. Only in-memory partitions can lose
+//! it.
+//!
+//! The participants query each other and the Coordinator (cooperative termination: Bernstein,
+//! Hadzilacos and Goodman 1987, section 7.4). The requester relies on the answers, so a participant
+//! that has not prepared yet rejects the prepare from then on.
+//!
+//! The answer "undecided" is valid only if no commit message can still reach the participant. It
+//! therefore answers only after it has itself observed that the primary is gone, and that the
+//! Coordinator is gone too or has no commit to send. Until then, their messages may still be in
+//! flight.
+
+use super::{Liveness, Partition, PartitionEffect};
+use crate::replica::Intent;
+use quorate_base::ids::{Incarnation, Now, PartitionId, TxnId};
+use quorate_base::rules::{Rule, enabled};
+use quorate_batch::machine::StateMachine;
+use quorate_txn::protocol::{Decision, ToCoordinator, ToPartition, TxnStatus};
+use std::collections::BTreeMap;
+
+/// The answers collected so far about one transaction's outcome.
+#[derive(Debug, Default)]
+pub(super) struct StatusQuery {
+    answers: BTreeMap<PartitionId, TxnStatus>,
+    /// The incarnation of each participant's node when the answers were collected, and whether it
+    /// had exited.
+    incarnations: Vec<(Incarnation, bool)>,
+    coordinator: Option<TxnStatus>,
+}
+
+impl StatusQuery {
+    /// Discards the "undecided" answers if a participant's node has exited or restarted. That
+    /// participant may have sent a commit to another one just before it failed.
+    fn refresh(&mut self, intent: &Intent, neighbours: &Liveness) {
+        let life = |participant: &PartitionId| {
+            let home = neighbours.leader_of(*participant)?;
+            let life = neighbours.incarnations.get(&home).copied().unwrap_or_default();
+            Some((life, neighbours.has_exited(home, life)))
+        };
+        let lives = intent.participants.iter().map(|one| life(one).unwrap_or_default()).collect();
+        if self.incarnations != lives && enabled(Rule::LossesReopenInquiries) {
+            self.answers.retain(|_, answer| *answer != TxnStatus::Undecided);
+            self.incarnations = lives;
+        }
+    }
+
+    /// Returns whether the Coordinator has given a final answer, so that it has no further outcome
+    /// to announce.
+    fn has_final_coordinator_answer(&self) -> bool {
+        self.coordinator.is_some_and(|told| told != TxnStatus::Undecided)
+    }
+}
+
+impl<M: StateMachine> Partition<M> {
+    /// Returns whether no outcome can still arrive from the primary or the Coordinator. Queries the
+    /// Coordinator if only its answer is missing.
+    pub(super) fn no_outcome_can_arrive(
+        &mut self,
+        txn: TxnId,
+        neighbours: &Liveness,
+        effects: &mut Vec<PartitionEffect>,
+    ) -> bool {
+        if !enabled(Rule::UndecidedIsLast) {
+            return true;
+        }
+        let Some(intent) = self.replica.intents().get(&txn) else { return true };
+        if !neighbours.primary_lost_state(intent.primary, intent.primary_life) {
+            return false;
+        }
+        match self.status_queries.get(&txn) {
+            Some(inquiry) if inquiry.has_final_coordinator_answer() => true,
+            _ if neighbours.has_exited(txn.node, txn.incarnation) => true,
+            Some(_) => false,
+            None => {
+                self.query_status(txn, neighbours, effects);
+                false
+            }
+        }
+    }
+
+    pub(super) fn on_status(
+        &mut self,
+        txn: TxnId,
+        from: Option<PartitionId>,
+        knowledge: TxnStatus,
+        now: Now,
+        neighbours: &Liveness,
+        effects: &mut Vec<PartitionEffect>,
+    ) {
+        let Some(inquiry) = self.status_queries.get_mut(&txn) else { return };
+        match from {
+            Some(partition) => drop(inquiry.answers.insert(partition, knowledge)),
+            None => inquiry.coordinator = Some(knowledge),
+        }
+        self.conclude(txn, now, neighbours, effects);
+    }
+
+    /// Queries the other participants and the Coordinator for the outcome of a transaction whose
+    /// primary has lost its state.
+    pub(super) fn query_status(
+        &mut self,
+        txn: TxnId,
+        neighbours: &Liveness,
+        effects: &mut Vec<PartitionEffect>,
+    ) {
+        let Some(intent) = self.replica.intents().get(&txn) else { return };
+        let inquiry = self.status_queries.entry(txn).or_default();
+        inquiry.refresh(intent, neighbours);
+        for &participant in &intent.participants {
+            let asked = participant != self.id && participant != intent.primary;
+            if asked && !inquiry.answers.contains_key(&participant) {
+                let ask = ToPartition::QueryStatus { txn, requester: self.id };
+                effects.push(PartitionEffect::Partition(participant, ask));
+            }
+        }
+        if !inquiry.has_final_coordinator_answer()
+            && !neighbours.has_exited(txn.node, txn.incarnation)
+        {
+            let ask = ToCoordinator::QueryStatus { txn, requester: self.id };
+            effects.push(PartitionEffect::Coordinator(txn.node, ask));
+        }
+    }
+
+    /// Decides a transaction whose primary is gone. Commits as soon as any answer reports a commit.
+    /// Aborts once the Coordinator and every participant have answered or exited without reporting
+    /// one.
+    pub(super) fn conclude(
+        &mut self,
+        txn: TxnId,
+        now: Now,
+        neighbours: &Liveness,
+        effects: &mut Vec<PartitionEffect>,
+    ) {
+        let Some(inquiry) = self.status_queries.get_mut(&txn) else { return };
+        let Some(intent) = self.replica.intents().get(&txn) else { return };
+        inquiry.refresh(intent, neighbours);
+        let committed = inquiry.coordinator == Some(TxnStatus::Committed)
+            || inquiry.answers.values().any(|answer| *answer == TxnStatus::Committed);
+        let coordinator = inquiry.has_final_coordinator_answer()
+            || neighbours.has_exited(txn.node, txn.incarnation);
+        let answered = intent.participants.iter().all(|participant| {
+            *participant == self.id
+                || *participant == intent.primary
+                || inquiry.answers.contains_key(participant)
+                || neighbours.leader_of(*participant).is_some_and(|home| {
+                    let life = neighbours.incarnations.get(&home).copied().unwrap_or_default();
+                    neighbours.has_exited(home, life)
+                })
+        });
+        if committed {
+            self.propose_decision(txn, Decision::Commit, now, effects);
+        } else if coordinator && answered {
+            self.propose_decision(txn, Decision::Abort, now, effects);
+        }
+    }
+}

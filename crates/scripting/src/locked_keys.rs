@@ -1,0 +1,366 @@
+//! The keys that a script transaction has locked, with the writes of its completed calls applied,
+//! and the keys that it still needs.
+//!
+//! A missing key does not abort a run. The run becomes *speculative*: it assumes that the key is
+//! empty and continues, so that one round of locking discovers many keys. All results of a
+//! speculative run are discarded.
+
+use hashbrown::HashTable;
+use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex};
+use quorate_batch::source::{KeyChange, KeySource, TableChanges};
+use quorate_batch::{Batch, Op};
+use quorate_commands::ttl::ScriptTtls;
+use quorate_commands::workspace::{SCRIPT_KEYS_MAX, Workspace};
+use quorate_store::key_state::{HeldValue, KeyState};
+use quorate_store::tables::{Access, KeyHasher, KeyRef};
+use quorate_txn::coordinator::LockedRead;
+use quorate_txn::protocol::{LockKey, LockRequest, TxnPart};
+use std::collections::BTreeMap;
+
+/// The window within which reads count as one snapshot, unless a key expired between them.
+const SNAPSHOT_WINDOW_MS: u64 = 50;
+
+/// A callback that locks and reads keys while the run blocks. It returns `None` if the run must
+/// abort.
+pub(crate) type KeyFetch<'a> =
+    dyn FnMut(BTreeMap<PartitionId, TxnPart>) -> Option<Vec<LockedRead>> + 'a;
+
+/// The behaviour of a run when it needs a key that is not locked yet.
+pub(super) enum OnMissingKey<'a, 'f> {
+    /// Continue speculatively, as if the key were empty.
+    Speculate,
+    /// Abort the run.
+    Abort,
+    /// Block until the key has been locked and read.
+    Fetch(&'a mut KeyFetch<'f>),
+}
+
+/// The key source for one run, backed by the transaction's locked keys.
+pub(super) struct LockedKeySource<'a, 'f>(pub &'a mut LockedKeys, pub OnMissingKey<'a, 'f>);
+
+/// The keys that one attempt of a transaction has locked and read.
+#[derive(Clone, Debug)]
+pub(super) struct LockedKeys {
+    hasher: KeyHasher,
+    /// The lock mode, which is the same for all keys.
+    access: Access,
+    keys: Vec<LockedKey>,
+    /// Indices into `keys`, by key hash.
+    index: HashTable<usize>,
+    /// The indices of keys that have a speculative value.
+    guessed: Vec<usize>,
+    /// The partitions that are locked as a whole, with their timestamps.
+    whole: BTreeMap<PartitionId, Millis>,
+    /// The replies to whole-table reads, keyed by the encoded operation. The next field holds the
+    /// reads most recently sent to each partition.
+    table_replies: BTreeMap<Vec<u8>, Vec<u8>>,
+    pending_table_reads: BTreeMap<PartitionId, Batch>,
+    emptied: [bool; TABLES],
+    missing: BTreeMap<PartitionId, TxnPart>,
+    latest: Millis,
+    /// The monotonic times at which the first read, the last read and the `latest` timestamp were
+    /// received.
+    first_received: u64,
+    last_received: u64,
+    latest_received: u64,
+    /// The transaction's timestamp, and how many of the first `keys` have been moved forward to it.
+    common: (Millis, usize),
+    /// False if a key may have expired between two rounds.
+    is_consistent: bool,
+    /// Whether commands that must share a timestamp may have run at different timestamps.
+    is_mixed: bool,
+    /// The total size of the key names, followed by its limit.
+    name_bytes: usize,
+    bytes_max: usize,
+    /// The indices of the keys that the current run has accessed.
+    opened: Vec<usize>,
+}
+
+#[derive(Clone, Debug)]
+struct LockedKey {
+    partition: PartitionId,
+    table: TableIndex,
+    hash: u64,
+    name: Vec<u8>,
+    stamp: Millis,
+    was_there: bool,
+    /// The key's expiry time when it was read.
+    old_expiry: Option<Millis>,
+    value: Option<HeldValue>,
+    /// The value written by speculative runs, if any. `Some(None)` is a deletion.
+    guess: Option<Option<HeldValue>>,
+}
+
+impl LockedKey {
+    fn latest(&self) -> Option<&HeldValue> {
+        self.guess.as_ref().unwrap_or(&self.value).as_ref()
+    }
+}
+
+impl LockedKeys {
+    pub(super) fn new(hasher: KeyHasher, access: Access, bytes_max: usize) -> LockedKeys {
+        LockedKeys {
+            hasher,
+            access,
+            keys: Vec::new(),
+            index: HashTable::new(),
+            guessed: Vec::new(),
+            whole: BTreeMap::new(),
+            table_replies: BTreeMap::new(),
+            pending_table_reads: BTreeMap::new(),
+            emptied: [false; TABLES],
+            missing: BTreeMap::new(),
+            latest: Millis(0),
+            first_received: u64::MAX,
+            last_received: 0,
+            latest_received: 0,
+            common: (Millis(0), 0),
+            is_consistent: true,
+            is_mixed: false,
+            name_bytes: 0,
+            bytes_max,
+            opened: Vec::new(),
+        }
+    }
+
+    /// Discards all state, to start a new attempt.
+    pub(super) fn clear(&mut self) {
+        *self = LockedKeys::new(self.hasher, self.access, self.bytes_max);
+    }
+
+    /// Adds the keys read in one round, and moves all keys forward to that round's timestamp.
+    /// `has_run` indicates that some commands have already run which must share a timestamp with
+    /// later ones.
+    pub(super) fn add_round(&mut self, shown: Vec<LockedRead>, has_run: bool) {
+        let (before, is_first) = (self.latest, self.first_received == u64::MAX);
+        let is_common = shown.is_sorted_by(|one, other| one.timestamp == other.timestamp);
+        shown.into_iter().for_each(|showing| self.add_read(showing));
+        let has_advanced = self.latest > before;
+        if has_advanced {
+            self.latest_received = self.last_received;
+        }
+        if is_common && self.is_consistent {
+            self.common = (self.latest, self.keys.len());
+        }
+        self.is_mixed |= !is_first && (!is_common || has_advanced && has_run);
+    }
+
+    /// Adds one partition's response to a request for missing keys.
+    fn add_read(&mut self, showing: LockedRead) {
+        let LockedRead {
+            partition,
+            is_whole,
+            timestamp,
+            received_at,
+            is_consistent,
+            snapshots,
+            replies,
+        } = showing;
+        self.is_consistent &= is_consistent;
+        (self.first_received, self.last_received) =
+            (self.first_received.min(received_at), self.last_received.max(received_at));
+        self.latest = self.latest.max(timestamp);
+        if is_whole {
+            self.whole.insert(partition, timestamp);
+        }
+        let asked = self.pending_table_reads.remove(&partition).unwrap_or_default();
+        for (index, op) in asked.iter().enumerate().take(replies.len()) {
+            self.table_replies.insert(bytes_of(&op), replies.get(index).to_vec());
+        }
+        for KeyState { table, key, held, .. } in snapshots {
+            let key = KeyRef { table, hash: self.hasher.hash(&key), name: &key };
+            if self.find(key).is_some() {
+                continue;
+            }
+            let at = self.add(partition, key, timestamp);
+            self.keys[at].old_expiry = held.as_ref().and_then(|held| held.expires);
+            self.keys[at].was_there = held.is_some();
+            self.keys[at].value = held.filter(|_| !self.emptied[table.index()]).map(|held| {
+                HeldValue { value: held.value.unpacked(self.hasher), expires: held.expires }
+            });
+        }
+    }
+
+    /// Returns whether the keys must be read again, because time advanced between the first and the
+    /// last read. Always false after a whole-table read, because time is frozen for a table that is
+    /// being scanned.
+    pub(super) fn is_stale(&self, sets_ttls: bool) -> bool {
+        let is_slow = self.last_received >= self.first_received.saturating_add(SNAPSHOT_WINDOW_MS);
+        (is_slow || !self.is_consistent || self.is_mixed && sets_ttls)
+            && self.table_replies.is_empty()
+    }
+
+    /// Appends effects that extend `ttls` so that they count from the monotonic time `mono`.
+    pub(super) fn extend_ttls(
+        &self,
+        ttls: &ScriptTtls,
+        mono: u64,
+        writes: &mut BTreeMap<PartitionId, Batch>,
+    ) {
+        let ms = mono.saturating_sub(self.latest_received);
+        if !ttls.are_shortened_by(ms) {
+            return;
+        }
+        for (at, key) in self.keys.iter().enumerate() {
+            let Some(held) = &key.value else { continue };
+            let name = KeyRef { table: key.table, hash: key.hash, name: &key.name };
+            ttls.postpone(
+                (key.partition, name, self.stamp(at)),
+                (held, key.old_expiry),
+                ms,
+                writes,
+            );
+        }
+    }
+
+    /// Returns the timestamp at which commands run on the key at index `at`.
+    fn stamp(&self, at: usize) -> Millis {
+        let (common, count) = self.common;
+        if at < count { common } else { self.keys[at].stamp }
+    }
+
+    /// Returns whether the run is speculative, that is, whether it has needed a missing key or
+    /// partition.
+    pub(super) fn is_guessing(&self) -> bool {
+        !self.missing.is_empty()
+    }
+
+    /// Moves a run's writes out of the workspace. Speculative writes are stored separately from the
+    /// real values.
+    pub(super) fn store_writes(&mut self, workspace: &mut Workspace) {
+        let is_guessing = self.is_guessing();
+        for table in workspace.emptied().filter(|_| !is_guessing) {
+            self.emptied[table.index()] = true;
+            self.keys.iter_mut().filter(|key| key.table == table).for_each(|key| key.value = None);
+        }
+        workspace.take_written(|key, held| {
+            let Some(at) = self.find(key) else { return };
+            if !is_guessing {
+                self.keys[at].value = held;
+            } else if self.keys[at].guess.replace(held).is_none() {
+                self.guessed.push(at);
+            }
+        });
+    }
+
+    /// Returns the keys accessed since the previous call.
+    pub(super) fn take_opened(&mut self) -> impl Iterator<Item = (TableIndex, &[u8])> {
+        self.opened.drain(..).map(|at| (self.keys[at].table, &self.keys[at].name[..]))
+    }
+
+    /// Returns the lock requests for everything that is missing, and discards all speculative
+    /// state.
+    pub(super) fn take_missing(&mut self) -> BTreeMap<PartitionId, TxnPart> {
+        self.guessed.drain(..).for_each(|at| self.keys[at].guess = None);
+        self.opened.clear();
+        let missing = std::mem::take(&mut self.missing);
+        // The placeholders for missing keys are at the end of `keys`.
+        let claims = missing.values().flat_map(|share| &share.locks);
+        let held = self.keys.len() - claims.filter(|claim| claim.key != LockKey::Whole).count();
+        self.name_bytes -= self.keys.drain(held..).map(|key| key.name.len()).sum::<usize>();
+        self.index.retain(|at| *at < held);
+        let asks = missing.iter().filter(|(_, share)| !share.batch.is_empty());
+        self.pending_table_reads =
+            asks.map(|(partition, share)| (*partition, share.batch.clone())).collect();
+        missing
+    }
+
+    fn find(&self, key: KeyRef<'_>) -> Option<usize> {
+        let is_it =
+            |at: &usize| self.keys[*at].table == key.table && self.keys[*at].name == key.name;
+        self.index.find(key.hash, is_it).copied()
+    }
+
+    fn add(&mut self, partition: PartitionId, key: KeyRef<'_>, stamp: Millis) -> usize {
+        let (KeyRef { table, hash, .. }, name, at) = (key, key.name.to_vec(), self.keys.len());
+        self.name_bytes += name.len();
+        self.keys.push(LockedKey {
+            partition,
+            table,
+            hash,
+            name,
+            stamp,
+            was_there: false,
+            old_expiry: None,
+            value: None,
+            guess: None,
+        });
+        self.index.insert_unique(hash, at, |at| self.keys[*at].hash);
+        at
+    }
+
+    fn add_missing(&mut self, partition: PartitionId, key: LockKey) {
+        self.missing
+            .entry(partition)
+            .or_default()
+            .locks
+            .push(LockRequest { key, access: self.access });
+    }
+}
+
+impl KeySource for LockedKeySource<'_, '_> {
+    fn open(&mut self, partition: PartitionId, key: KeyRef<'_>) -> Option<Millis> {
+        let LockedKeySource(held, on_missing) = self;
+        if let Some(at) = held.find(key) {
+            return Some(held.stamp(at));
+        }
+        if held.keys.len() >= SCRIPT_KEYS_MAX || held.name_bytes > held.bytes_max {
+            return None;
+        }
+        held.add_missing(partition, LockKey::Key(key.table, key.name.to_vec()));
+        if let OnMissingKey::Fetch(fetch) = on_missing {
+            let shown = fetch(std::mem::take(&mut held.missing))?;
+            held.add_round(shown, true);
+            return held.find(key).map(|at| held.stamp(at));
+        }
+        held.add(partition, key, held.latest);
+        matches!(on_missing, OnMissingKey::Speculate).then_some(held.latest)
+    }
+
+    fn snapshot(&mut self, _: PartitionId, key: KeyRef<'_>) -> Option<HeldValue> {
+        let at = self.0.find(key)?;
+        self.0.opened.push(at);
+        self.0.keys[at].latest().cloned()
+    }
+
+    fn is_speculative(&self) -> bool {
+        self.0.is_guessing()
+    }
+
+    fn open_whole(&mut self, partition: PartitionId) -> Option<Millis> {
+        let stamp = self.0.whole.get(&partition).copied();
+        // Do not lock a whole table for a run that is already speculating about a key.
+        let is_whole =
+            |share: &TxnPart| share.locks.iter().all(|claim| claim.key == LockKey::Whole);
+        if stamp.is_none() && self.0.missing.values().next().is_none_or(is_whole) {
+            self.0.add_missing(partition, LockKey::Whole);
+        }
+        stamp
+    }
+
+    fn read_table(&mut self, op: &Op<'_>) -> Option<&[u8]> {
+        let reply = self.0.table_replies.get(&bytes_of(op));
+        if reply.is_none() {
+            self.0.missing.entry(op.head.partition).or_default().batch.push_op(op);
+        }
+        reply.map(Vec::as_slice)
+    }
+
+    fn changes(&self, table: TableIndex) -> TableChanges {
+        let keys = self.0.keys.iter().enumerate().filter(|(_, key)| key.table == table);
+        let keys = keys.map(|(place, key)| {
+            let stamp = self.0.stamp(place);
+            let live = key.latest().filter(|held| held.expires.is_none_or(|at| at > stamp));
+            let holds = live.map(|held| held.value.borrow().encoding().value_type());
+            (key.name.clone(), KeyChange { was_there: key.was_there, holds })
+        });
+        TableChanges { is_emptied: self.0.emptied[table.index()], keys: keys.collect() }
+    }
+}
+
+fn bytes_of(op: &Op<'_>) -> Vec<u8> {
+    let (mut batch, mut bytes) = (Batch::new(), Vec::new());
+    batch.push_op(op);
+    batch.encode(&mut bytes);
+    bytes
+}

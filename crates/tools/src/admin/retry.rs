@@ -1,0 +1,159 @@
+//! A client that retries requests, switching to another node after a failure.
+//!
+//! Use it only for idempotent requests. A request whose reply was lost may have been executed, and
+//! is still retried.
+
+use super::Cluster;
+use crate::client::link::Link;
+use crate::output;
+use quorate_resp::Value;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The initial retry delay. It doubles with each retry.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+
+/// The maximum I/O timeout, after which a silent node is considered down.
+const IO_TIMEOUT_MAX: Duration = Duration::from_secs(30);
+
+/// The I/O timeout is the caller's timeout divided by this number, so that a silent node leaves
+/// time to try other nodes.
+const IO_TIMEOUT_DIVISOR: u32 = 3;
+
+/// The minimum I/O timeout. A healthy node may need this long, even if the caller's timeout is
+/// shorter or zero.
+const IO_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
+/// The maximum retry delay.
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// The first words of transient errors.
+const TRANSIENT_ERRORS: [&str; 4] = ["UNKNOWN", "TRYAGAIN", "CLUSTERDOWN", "LOADING"];
+
+/// A command name and its arguments.
+pub(super) type Request = Vec<Vec<u8>>;
+
+/// A client that uses one node of a cluster at a time and retries on failure.
+pub(super) struct RetryingClient<'a> {
+    cluster: &'a Cluster,
+    link: Option<Link>,
+    /// The index of the next node to connect to, modulo the number of nodes.
+    next: usize,
+    /// How long to keep retrying without progress.
+    timeout: Duration,
+    /// The time of the last progress.
+    last_progress: Instant,
+    backoff: Duration,
+    /// The most recently printed reason for retrying.
+    reported: String,
+}
+
+impl RetryingClient<'_> {
+    /// Creates a client that gives up after `timeout` without progress.
+    pub(super) fn new(cluster: &Cluster, timeout: Duration) -> RetryingClient<'_> {
+        let (last_progress, backoff) = (Instant::now(), BACKOFF_MIN);
+        let next = cluster.nodes.iter().position(|node| node.status.is_some()).unwrap_or(0);
+        RetryingClient {
+            cluster,
+            link: None,
+            next,
+            timeout,
+            last_progress,
+            backoff,
+            reported: String::new(),
+        }
+    }
+
+    /// Sends a command, retrying on connection failures and transient errors. A permanent error
+    /// reply is returned as a value.
+    ///
+    /// # Errors
+    /// Returns the most recent failure once the timeout has expired.
+    pub(super) fn call(&mut self, args: &[impl AsRef<[u8]>]) -> Result<Value, String> {
+        let request: Request = args.iter().map(|word| word.as_ref().to_vec()).collect();
+        loop {
+            let answers = self.call_once(std::slice::from_ref(&request));
+            let why = match answers.map(|answers| answers.into_iter().next()) {
+                Ok(Some(Value::Error(error))) if is_transient(&error) => error,
+                Ok(Some(answer)) => {
+                    self.record_progress();
+                    return Ok(answer);
+                }
+                Ok(None) => "no answer".to_owned(),
+                Err(why) => why,
+            };
+            self.back_off(&why)?;
+        }
+    }
+
+    /// Sends `requests` as one pipeline, without retries, and returns the replies in order.
+    ///
+    /// # Errors
+    /// Fails if the connection is lost before the last reply. Any of the requests may have been
+    /// executed.
+    pub(super) fn call_once(&mut self, requests: &[Request]) -> Result<Vec<Value>, String> {
+        let mut link = match self.link.take() {
+            Some(link) => link,
+            None => self.connect()?,
+        };
+        let mut exchange = || {
+            for request in requests {
+                link.send(request)?;
+            }
+            requests.iter().map(|_| link.receive()).collect()
+        };
+        let answers: Result<Vec<Value>, _> = exchange();
+        match answers {
+            Ok(answers) => {
+                // After an error reply, switch nodes: an unavailable node rejects everything, but
+                // another node may succeed.
+                if !answers.iter().any(|answer| matches!(answer, Value::Error(_))) {
+                    self.link = Some(link);
+                }
+                Ok(answers)
+            }
+            Err(error) => Err(format!("{}: {error}", link.address())),
+        }
+    }
+
+    fn connect(&mut self) -> Result<Link, String> {
+        let nodes = &self.cluster.nodes;
+        let node = &nodes[self.next % nodes.len().max(1)];
+        self.next += 1;
+        let mut link = Link::new(node.host.clone(), node.client, node.dialler.clone())
+            .with_timeout(
+                (self.timeout / IO_TIMEOUT_DIVISOR).clamp(IO_TIMEOUT_MIN, IO_TIMEOUT_MAX),
+            );
+        link.connect().map_err(|error| error.to_string())?;
+        Ok(link)
+    }
+
+    /// Records progress, which resets the timeout and the retry delay.
+    pub(super) fn record_progress(&mut self) {
+        (self.last_progress, self.backoff) = (Instant::now(), BACKOFF_MIN);
+    }
+
+    /// Sleeps before a retry, with exponential backoff. Prints `why` once there has been no
+    /// progress for a second.
+    ///
+    /// # Errors
+    /// Fails once the timeout has expired without progress.
+    pub(super) fn back_off(&mut self, why: &str) -> Result<(), String> {
+        let waited = self.last_progress.elapsed();
+        if waited >= self.timeout {
+            return Err(format!("{why} (after {} s of trying)", waited.as_secs()));
+        }
+        if waited >= BACKOFF_MAX && why != self.reported {
+            output::eprint_line(&format!("{why}; retrying for up to {} s", self.timeout.as_secs()));
+            why.clone_into(&mut self.reported);
+        }
+        std::thread::sleep(self.backoff);
+        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        Ok(())
+    }
+}
+
+/// Returns whether `error` is transient.
+pub(super) fn is_transient(error: &str) -> bool {
+    TRANSIENT_ERRORS.contains(&error.split(' ').next().unwrap_or_default())
+}

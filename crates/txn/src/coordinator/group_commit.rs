@@ -1,0 +1,263 @@
+//! Group commit (DeWitt et al., SIGMOD 1984) across partitions: small writes that arrive together
+//! commit as one transaction.
+//!
+//! On each partition, the group's part is the concatenation of its members' parts, in the same
+//! order everywhere. The members thus run serially, and each partition needs only one prepare, one
+//! intent and one commit marker. A participant rejects the group if computing its replies would
+//! involve large values.
+//!
+//! One member must not cause another to fail. All members therefore need quorums of the same nodes,
+//! and a group gets only one attempt. If that attempt is rejected, wounded or slow, the members
+//! continue as separate transactions.
+
+use super::{ClientId, Transactions, Txn, TxnEffect};
+use crate::protocol::{Mode, TxnPart, TxnRequest, TxnResult};
+use hashbrown::hash_map::{Entry, HashMap};
+use quorate_base::ids::{Now, PartitionId};
+use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::{Batch, Replies};
+use quorate_cluster::topology::Placement;
+use smallvec::SmallVec;
+use std::collections::BTreeMap;
+
+/// The maximum number of transactions in a group.
+const MEMBERS_MAX: usize = 128;
+
+/// The maximum size of a member, in bytes. A larger transaction gains little and commits alone.
+const MEMBER_BYTES_MAX: usize = 4 << 10;
+
+/// The minimum factor by which a group must reduce the number of prepares. A group's votes go
+/// through the Coordinator, so a smaller saving does not pay.
+const SAVING_MIN: usize = 2;
+
+/// The age at which a group's voters are polled, in ms. If the group is waiting for a lock, its
+/// attempt is aborted.
+pub(super) const SLOW_MS: u64 = 100;
+
+/// A client's transaction request.
+pub type ClientTxn = (ClientId, TxnRequest);
+
+/// The sorted ids of the replica sets in which a transaction needs a quorum.
+type ReplicaSets = SmallVec<[u16; 4]>;
+
+/// The state that decides which transactions are grouped.
+#[derive(Debug)]
+pub(super) struct GroupCommit {
+    /// The replica set id of each partition. Partitions stored on the same nodes have the same id.
+    replica_sets: Vec<u16>,
+    /// The number of in-flight write operations for each hash of a first key. A transaction that
+    /// needs such a key would block its whole group.
+    busy_keys: HashMap<u64, u32, foldhash::fast::FixedState>,
+    /// The current limit on the group size. A failed group sets it to at most half of that group's
+    /// size. It shrinks by one per wound, and grows by one per tick and per committed group.
+    members_max: usize,
+    /// Whether the last tick found a slow group. A partition may be hung, and would block the next
+    /// group too.
+    pub(super) is_stalled: bool,
+}
+
+impl GroupCommit {
+    pub(super) fn new(placement: &Placement) -> GroupCommit {
+        let mut numbers = BTreeMap::new();
+        let number = |id: PartitionId| {
+            let mut nodes = placement.replicas(id).to_vec();
+            nodes.sort_unstable();
+            *numbers.entry(nodes).or_insert(id.0)
+        };
+        GroupCommit {
+            replica_sets: placement.partitions().map(number).collect(),
+            busy_keys: HashMap::default(),
+            members_max: MEMBERS_MAX,
+            is_stalled: false,
+        }
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.grow();
+        self.is_stalled = false;
+        if self.busy_keys.is_empty() {
+            self.busy_keys.shrink_to(MEMBERS_MAX);
+        }
+    }
+
+    fn grow(&mut self) {
+        self.members_max = MEMBERS_MAX.min(self.members_max + 1);
+    }
+
+    /// Reduces the group size after a wound. Wounds indicate contention with other nodes, under
+    /// which a group would wait while holding many locks.
+    pub(super) fn note_wound(&mut self) {
+        self.members_max = self.members_max.saturating_sub(1);
+    }
+
+    pub(super) fn note_begun(&mut self, work: &TxnRequest) {
+        first_keys(work).for_each(|hash| *self.busy_keys.entry(hash).or_default() += 1);
+    }
+
+    fn note_ended(&mut self, work: &TxnRequest) {
+        for hash in first_keys(work) {
+            if let Entry::Occupied(count) = self.busy_keys.entry(hash) {
+                count.replace_entry_with(|_, count| (count > 1).then_some(count - 1));
+            }
+        }
+    }
+}
+
+impl<M: StateMachine> Transactions<M> {
+    /// Like [`Transactions::begin`], for transactions that arrived together. They may be grouped,
+    /// and may run in any order.
+    pub fn begin_all(&mut self, arrivals: Vec<ClientTxn>, now: Now, effects: &mut Vec<TxnEffect>) {
+        if arrivals.len().min(self.group_commit.members_max) < SAVING_MIN
+            || self.group_commit.is_stalled
+        {
+            return self.begin_each(arrivals, now, effects);
+        }
+        let (mut open, mut alone) = (BTreeMap::<_, Vec<ClientTxn>>::new(), Vec::new());
+        for (client, work) in arrivals {
+            if !self.can_join_group(&work) {
+                alone.push((client, work));
+                continue;
+            }
+            // A TTL needs an extra lock round, so such writes are grouped only with each other.
+            let uses_clock = super::timestamp::uses_clock::<M>(&work);
+            let kind =
+                (self.durability_level(work.parts[0].0), self.replica_sets(&work), uses_clock);
+            let members = open.entry(kind).or_default();
+            members.push((client, work));
+            if members.len() >= self.group_commit.members_max {
+                self.begin_group(std::mem::take(members), now, effects);
+            }
+        }
+        open.into_values().for_each(|members| self.begin_group(members, now, effects));
+        // Begin these last, so that they are younger and wait for the groups instead of wounding
+        // them.
+        self.begin_each(alone, now, effects);
+    }
+
+    fn begin_each(&mut self, arrivals: Vec<ClientTxn>, now: Now, effects: &mut Vec<TxnEffect>) {
+        arrivals.into_iter().for_each(|(client, work)| self.begin(client, work, now, effects));
+    }
+
+    /// Returns whether a request may join a group: a small, unconditional write to uncontended keys
+    /// that commits by votes alone.
+    fn can_join_group(&self, work: &TxnRequest) -> bool {
+        let [(first, _), _, ..] = work.parts[..] else { return false };
+        let is_plain = |(id, share): &(PartitionId, TxnPart)| {
+            self.durability_level(*id) == self.durability_level(first)
+                && share.watched.is_empty()
+                && share.locks.is_empty()
+                && share.batch.iter().all(|op| {
+                    M::scope(op.head.code) == Scope::Keys
+                        && M::max_growth(&op) == 0
+                        && !M::repeats(op.head.code)
+                })
+        };
+        let bytes: usize = work.parts.iter().map(|(_, share)| share.batch.encoded_len()).sum();
+        work.mode == Mode::Write
+            && !work.is_all_or_nothing
+            && bytes <= MEMBER_BYTES_MAX
+            && self.durability_level(first).is_logged()
+            && work.parts.iter().all(is_plain)
+            && !first_keys(work).any(|hash| self.group_commit.busy_keys.contains_key(&hash))
+    }
+
+    fn replica_sets(&self, work: &TxnRequest) -> ReplicaSets {
+        let sets =
+            work.parts.iter().filter_map(|(id, _)| self.group_commit.replica_sets.get(id.index()));
+        let mut sets: ReplicaSets = sets.copied().collect();
+        sets.sort_unstable();
+        sets.dedup();
+        sets
+    }
+
+    fn begin_group(&mut self, members: Vec<ClientTxn>, now: Now, effects: &mut Vec<TxnEffect>) {
+        let Some(work) = join(&members) else {
+            return self.begin_each(members, now, effects);
+        };
+        let Some(txn) = self.admit(members[0].0, work, now, effects) else { return };
+        txn.members = members;
+        let sequence = txn.id.sequence;
+        self.attempt(sequence, now, effects);
+    }
+
+    /// Splits a group into separate transactions, which inherit its age and deadline. The group
+    /// must be aborted or not yet started.
+    pub(super) fn split_group(&mut self, sequence: u64, now: Now, effects: &mut Vec<TxnEffect>) {
+        let Some(bundle) = self.remove_active(sequence) else { return };
+        self.group_commit.members_max = self.group_commit.members_max.min(bundle.members.len() / 2);
+        for (client, work) in bundle.members {
+            let Some(txn) = self.admit(client, work, now, effects) else { continue };
+            (txn.age.time, txn.deadline) = (bundle.age.time, bundle.deadline);
+            let sequence = txn.id.sequence;
+            self.attempt(sequence, now, effects);
+        }
+    }
+
+    fn remove_active(&mut self, sequence: u64) -> Option<Box<Txn>> {
+        self.active.remove(&sequence).inspect(|txn| self.group_commit.note_ended(&txn.request))
+    }
+
+    /// Removes a transaction and returns the result to its client, or to the clients of its
+    /// members.
+    pub(super) fn finish(&mut self, sequence: u64, ended: TxnResult, effects: &mut Vec<TxnEffect>) {
+        let Some(txn) = self.remove_active(sequence) else { return };
+        match ended {
+            _ if !txn.is_group_commit() => effects.push(TxnEffect::Reply(txn.client, ended)),
+            TxnResult::Done(replies) => {
+                self.group_commit.grow();
+                self.counts.bundled += txn.members.len() as u64;
+                split_replies(&txn, &replies, effects);
+            }
+            _ => effects.extend(
+                txn.members.iter().map(|(client, _)| TxnEffect::Reply(*client, ended.clone())),
+            ),
+        }
+    }
+}
+
+/// Returns the hash of the first key of each operation in a write. Most operations have only one
+/// key.
+fn first_keys(work: &TxnRequest) -> impl Iterator<Item = u64> {
+    let shares = work.parts.iter().filter(|_| work.mode == Mode::Write);
+    shares.flat_map(|(_, share)| share.batch.heads()).map(|head| head.hash)
+}
+
+/// Merges the members into one request. Returns `None` if that saves too few prepares.
+fn join(members: &[ClientTxn]) -> Option<TxnRequest> {
+    let mut all: Vec<_> = members.iter().flat_map(|(_, work)| &work.parts).collect();
+    // The sort is stable, so the members keep their order.
+    all.sort_by_key(|(id, _)| *id);
+    let by_partition = || all.chunk_by(|one, other| one.0 == other.0);
+    if all.is_empty() || by_partition().count() * SAVING_MIN > all.len() {
+        return None;
+    }
+    let shares = by_partition().map(|shares| {
+        (shares[0].0, Batch::concat(shares.iter().map(|(_, share)| &share.batch)).into())
+    });
+    Some(TxnRequest {
+        mode: Mode::Write,
+        parts: shares.collect(),
+        coordinator_ops: Batch::new(),
+        is_all_or_nothing: false,
+    })
+}
+
+/// Distributes the replies of a committed group to its members.
+fn split_replies(bundle: &Txn, replies: &[Replies], effects: &mut Vec<TxnEffect>) {
+    let mut unread: Vec<_> =
+        replies.iter().map(|all| (0..all.len()).map(|index| all.get(index))).collect();
+    for (client, work) in &bundle.members {
+        let parts = work.parts.iter().map(|(id, share)| {
+            let place = bundle.request.parts.partition_point(|(other, _)| other < id);
+            let mut part = Replies::with_capacity(share.batch.len());
+            unread
+                .get_mut(place)
+                .into_iter()
+                .flatten()
+                .take(share.batch.len())
+                .for_each(|reply| part.push(reply));
+            part
+        });
+        effects.push(TxnEffect::Reply(*client, TxnResult::Done(parts.collect())));
+    }
+}

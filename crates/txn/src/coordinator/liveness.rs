@@ -1,0 +1,174 @@
+//! Handles changes in leadership and node liveness. Each affected transaction fails, waits, or
+//! starts another attempt.
+
+use super::{GATHERED_KEYS_MAX, Phase, PollReason, Transactions, Txn, TxnEffect};
+use crate::protocol::{Mode, TxnRequest, TxnResult};
+use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, Term};
+use quorate_batch::machine::StateMachine;
+use quorate_batch::refusal::Refusal;
+
+impl<M: StateMachine> Transactions<M> {
+    /// Records that `node` leads a partition from `term` on, and updates the transactions that use
+    /// the partition.
+    pub fn on_leader_changed(
+        &mut self,
+        id: PartitionId,
+        node: NodeId,
+        term: Term,
+        now: Now,
+        effects: &mut Vec<TxnEffect>,
+    ) {
+        if !self.topology.learn(id, node, term) {
+            return;
+        }
+        let touches = |txn: &&Txn| txn.request.parts.iter().any(|(share, _)| *share == id);
+        let active = self.active.values().map(Box::as_ref);
+        let hit: Vec<u64> = active.filter(touches).map(|txn| txn.id.sequence).collect();
+        for sequence in hit {
+            self.on_leader_lost(sequence, id, now, effects);
+        }
+    }
+
+    /// Updates one transaction after a partition lost its leader. The leader's unlogged locks are
+    /// gone, and messages in flight to it may be lost.
+    pub(super) fn on_leader_lost(
+        &mut self,
+        sequence: u64,
+        partition: PartitionId,
+        now: Now,
+        effects: &mut Vec<TxnEffect>,
+    ) {
+        let Some(txn) = self.active.get_mut(&sequence) else { return };
+        match &mut txn.phase {
+            Phase::Pausing { .. } => {}
+            // The first decision is final, so resending the request is safe. Wait for the next
+            // tick, because the new leader may not be known yet.
+            Phase::Deciding { asked, .. } if txn.primary == partition => *asked = 0,
+            Phase::Deciding { .. } => {}
+            Phase::Voting(_) => {
+                let id = txn.id;
+                self.poll_voters(id, PollReason::Lost(partition), now, effects);
+            }
+            Phase::Locking { .. } | Phase::Preparing { .. } | Phase::Confirming { .. } => {
+                self.abort(sequence, effects);
+                self.pause(sequence, partition, now);
+            }
+        }
+    }
+
+    /// Records that a node is reachable, with the given incarnation.
+    pub fn node_up(
+        &mut self,
+        node: NodeId,
+        life: Incarnation,
+        now: Now,
+        effects: &mut Vec<TxnEffect>,
+    ) {
+        if self.reachable.get(&node).is_some_and(|known| *known != life) {
+            self.node_down(node, now, effects);
+        }
+        self.reachable.insert(node, life);
+        self.suspected.remove(&node);
+    }
+
+    /// Records that a node is connected but unresponsive.
+    ///
+    /// Attempts that need the node are aborted, so that they hold no locks elsewhere. They are
+    /// retried once the node responds or its partitions have new leaders. Attempts that are voting
+    /// or deciding keep waiting for their outcome.
+    pub fn node_suspected(&mut self, node: NodeId, now: Now, effects: &mut Vec<TxnEffect>) {
+        if node == self.node {
+            return;
+        }
+        self.suspected.insert(node);
+        let led_there = |txn: &Txn| {
+            let mut ids = txn.request.parts.iter().map(|(id, _)| *id);
+            Some((txn.id.sequence, ids.find(|id| self.leader(*id) == Some(node))?))
+        };
+        let active = self.active.values().map(AsRef::as_ref);
+        let hit: Vec<(u64, PartitionId)> = active.filter_map(led_there).collect();
+        for (sequence, partition) in hit {
+            self.on_leader_lost(sequence, partition, now, effects);
+        }
+    }
+
+    /// Records that a suspected node is responding again.
+    pub fn node_trusted(&mut self, node: NodeId) {
+        self.suspected.remove(&node);
+    }
+
+    /// Records that a node is unreachable. Transactions that need the node fail, or wait for its
+    /// partitions to elect new leaders.
+    pub fn node_down(&mut self, node: NodeId, now: Now, effects: &mut Vec<TxnEffect>) {
+        if node == self.node {
+            return;
+        }
+        self.reachable.remove(&node);
+        self.suspected.remove(&node);
+        let hit: Vec<(u64, PartitionId)> = self
+            .active
+            .values()
+            .filter_map(|txn| {
+                let mut ids = txn.request.parts.iter().map(|(id, _)| *id);
+                let led = ids.find(|id| self.leader(*id) == Some(node))?;
+                Some((txn.id.sequence, led))
+            })
+            .collect();
+        for (sequence, partition) in hit {
+            let Some(txn) = self.active.get(&sequence) else { continue };
+            let deciding = matches!(txn.phase, Phase::Deciding { .. });
+            let primary_lost = self.leader(txn.primary) == Some(node);
+            if matches!(txn.phase, Phase::Voting(_)) {
+                self.on_leader_lost(sequence, partition, now, effects);
+            } else if deciding && primary_lost && self.is_replicated(txn.primary) {
+                let primary = txn.primary;
+                self.on_leader_lost(sequence, primary, now, effects);
+            } else if deciding && primary_lost {
+                // The participants resolve the outcome themselves, through the primary or each
+                // other.
+                let unknown = TxnResult::Unknown(Refusal::Unreachable(node));
+                self.finish(sequence, unknown, effects);
+            } else if !deciding && let Some(refusal) = self.fail_fast_reason(&txn.request) {
+                self.refuse(sequence, refusal, effects);
+            } else if !deciding {
+                self.on_leader_lost(sequence, partition, now, effects);
+            }
+        }
+    }
+
+    pub(super) fn leader(&self, id: PartitionId) -> Option<NodeId> {
+        self.topology.leader(id)
+    }
+
+    /// Returns the first participant whose leader is unreachable. Considers only partitions with a
+    /// log if `replicated` is true, and only partitions without one otherwise.
+    pub(super) fn first_unreachable(
+        &self,
+        work: &TxnRequest,
+        replicated: bool,
+    ) -> Option<PartitionId> {
+        let mut ids = work.parts.iter().map(|(id, _)| *id);
+        ids.find(|id| {
+            let leader = self.leader(*id);
+            self.is_replicated(*id) == replicated
+                && leader.is_some_and(|leader| !self.reachable.contains_key(&leader))
+        })
+    }
+
+    /// Returns the first participant whose leader is suspected.
+    pub(super) fn first_suspected(&self, work: &TxnRequest) -> Option<PartitionId> {
+        let mut ids = work.parts.iter().map(|(id, _)| *id);
+        ids.find(|id| self.leader(*id).is_some_and(|leader| self.suspected.contains(&leader)))
+    }
+
+    /// Returns the reason to fail fast, if any: the Coordinator would have to fetch too many keys,
+    /// or a partition without a log is unreachable.
+    pub(super) fn fail_fast_reason(&self, work: &TxnRequest) -> Option<Refusal> {
+        let gathered: usize = work.parts.iter().map(|(_, share)| share.locks.len()).sum();
+        if work.mode == Mode::ReadModifyWrite && gathered > GATHERED_KEYS_MAX {
+            return Some(Refusal::TooManyKeys(gathered.try_into().unwrap_or(u32::MAX)));
+        }
+        let first_unreachable = self.first_unreachable(work, false)?;
+        self.leader(first_unreachable).map(Refusal::Unreachable)
+    }
+}

@@ -1,0 +1,151 @@
+//! A node's listeners for clients, peers and HTTP, and the limit on client connections.
+
+use crate::actors::bucket;
+use crate::actors::metrics::RejectedConnections;
+use crate::actors::router::Router;
+use crate::net::credentials::LatestCredentials;
+use crate::net::http;
+use crate::net::listen::{Acceptor, TcpListener, listen};
+use futures::future::join_all;
+use quorate_base::error::{Error, ListenError, Result};
+use quorate_config::{Config, Conflict, Encryption, Service, Table};
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+/// The error sent to clients that exceed the connection limit.
+const TOO_MANY_CLIENTS: &[u8] = b"-ERR max number of clients reached\r\n";
+
+/// The capacity of the queue of HTTP requests.
+pub(super) const HTTP_QUEUE: usize = 64;
+
+/// A node's listeners.
+pub(super) struct Ports {
+    /// One or two client listeners, each with its TLS mode.
+    pub(super) clients: Vec<(TcpListener, Encryption)>,
+    pub(super) peers: TcpListener,
+    pub(super) http: TcpListener,
+}
+
+/// Opens the client, peer and HTTP ports.
+pub(super) async fn open_all(config: &Config, node: &quorate_config::Node) -> Result<Ports> {
+    let mut clients = vec![(
+        open(config, node, Service::Client, node.client).await?,
+        config.security.encryption(node),
+    )];
+    if let Some(port) = node.tls_client {
+        clients.push((open(config, node, Service::Client, port).await?, Encryption::Required));
+    }
+    let peers = open(config, node, Service::Peer, node.peer).await?;
+    Ok(Ports { clients, peers, http: open(config, node, Service::Http, node.http).await? })
+}
+
+async fn open(
+    config: &Config,
+    node: &quorate_config::Node,
+    service: Service,
+    port: u16,
+) -> Result<TcpListener> {
+    let (host, _) = config.bind(node, service);
+    listen(&host, port).await.map_err(|cause| {
+        Error::ListenError(ListenError {
+            node: node.id,
+            service: service.name(),
+            host,
+            port,
+            cause,
+        })
+    })
+}
+
+/// The current number of client connections, their limit, and the count of rejections.
+pub(super) struct ConnectionLimiter {
+    pub(super) connected: Arc<AtomicUsize>,
+    pub(super) refused: Arc<RejectedConnections>,
+    pub(super) limit: Arc<AtomicUsize>,
+}
+
+/// Accepts clients and assigns them to the Buckets round-robin.
+pub(super) async fn accept_clients(
+    ports: Vec<(TcpListener, Encryption)>,
+    router: Arc<Router>,
+    limiter: ConnectionLimiter,
+) {
+    let last = Cell::new(0);
+    join_all(ports.into_iter().map(|port| accept_at(port, &router, &limiter, &last))).await;
+}
+
+/// Accepts clients on one port. `last` is the most recent client id, shared by all ports.
+async fn accept_at(
+    (listener, encryption): (TcpListener, Encryption),
+    router: &Router,
+    limiter: &ConnectionLimiter,
+    last: &Cell<u64>,
+) {
+    let mut listener = Acceptor::new(listener, TOO_MANY_CLIENTS);
+    loop {
+        let stream = match listener.accept().await {
+            Ok(Some((stream, _))) => stream,
+            Ok(None) => {
+                limiter.refused.clients.fetch_add(1, Ordering::Relaxed);
+                continue;
+            }
+            Err(error) => {
+                log::warn!(target: "session", "cannot accept a client: {error}");
+                sleep(Duration::from_millis(100)).await;
+                continue;
+            }
+        };
+        if limiter.connected.fetch_add(1, Ordering::Relaxed)
+            >= limiter.limit.load(Ordering::Relaxed)
+        {
+            limiter.connected.fetch_sub(1, Ordering::Relaxed);
+            limiter.refused.clients.fetch_add(1, Ordering::Relaxed);
+            listener.reject(stream);
+            continue;
+        }
+        let handed = stream.set_nodelay(true).and_then(|()| stream.into_std());
+        match handed {
+            Ok(stream) => {
+                let bucket = &router.buckets[last.get() as usize % router.buckets.len()];
+                last.set(last.get() + 1);
+                bucket.do_send(bucket::Connect { stream, encryption, client: last.get() });
+            }
+            Err(error) => {
+                limiter.connected.fetch_sub(1, Ordering::Relaxed);
+                log::debug!(target: "session", "a client left at once: {error}");
+            }
+        }
+    }
+}
+
+pub(super) async fn serve_web(
+    listener: TcpListener,
+    requests: mpsc::Sender<http::NodeRequest>,
+    config: Arc<Config>,
+    host: String,
+    credentials: LatestCredentials,
+) {
+    let limits = &config.limits;
+    let table = |table: &Table| {
+        let has_siblings = table.class.is_eventual() && table.conflict != Conflict::Merge;
+        (table.name.clone(), has_siblings)
+    };
+    let catalog = http::Catalog {
+        host,
+        tables: config.tables().iter().map(table).collect(),
+        default_table: config.http_table,
+        value_bytes_max: limits.value,
+        // The buffer limit of one Redis connection, but enough for at least one form.
+        held_bytes_max: limits.query_buffer.max(limits.value.saturating_mul(3)),
+    };
+    let (connections_max, stop) = (limits.http_connections, std::future::pending());
+    if let Err(error) =
+        http::serve(listener, credentials, requests, catalog, connections_max, stop).await
+    {
+        log::error!(target: "http", "stopped serving: {error}");
+    }
+}

@@ -1,0 +1,309 @@
+//! The router: maps a partition to the address of the actor that serves it.
+//!
+//! A node builds one router at startup and shares it among all actors. Callers route by partition
+//! id and need not know whether the destination is a local Bucket or the Peer of another node. The
+//! addresses are fixed. Replica placement and current leaders come from the [`Topology`], which
+//! changes at run time.
+
+use crate::actors::bucket::{ApplySubscriptions, Bucket, DeliverMessages, Execute, NodeBusy};
+use crate::actors::coordinator::{self, Coordinator};
+use crate::actors::dispatch::Dispatch;
+use crate::actors::lock_manager::{self, LockManager};
+use crate::actors::peer::Peer;
+use crate::actors::snapshot_store::{self, SnapshotStore};
+use crate::actors::users::UserStore;
+use actix::{Addr, Recipient};
+use bytes::Bytes;
+use quorate_base::ids::Term;
+use quorate_base::ids::{NodeId, PartitionId};
+use quorate_cluster::topology::Topology;
+use quorate_partition::PartitionEffect;
+use quorate_partition::snapshots::ToSnapshotStore;
+use quorate_pubsub::updates::SubscriptionUpdate;
+use quorate_pubsub::worker_bit;
+use quorate_txn::protocol::ToLocks;
+use smallvec::SmallVec;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use tokio::sync::oneshot;
+
+/// The addresses of a node's actors, and the routes from partitions to them.
+#[derive(Debug)]
+pub struct Router {
+    /// The id of this node.
+    pub node: NodeId,
+    /// The replicas and the leader of each partition.
+    pub topology: Arc<Topology>,
+    /// This node's Buckets.
+    pub buckets: Vec<Addr<Bucket>>,
+    /// The index of the Bucket that holds each partition, or `None` if this node has no replica.
+    pub placed: Vec<Option<usize>>,
+    /// The logical partitions of eventual tables. Their ids follow the ids of all raft groups.
+    shared: Vec<SharedPartition>,
+    /// The Peer of each other node.
+    pub peers: BTreeMap<NodeId, Addr<Peer>>,
+    /// This node's Coordinator.
+    pub coordinator: Addr<Coordinator>,
+    /// This node's lock manager.
+    pub locks: Addr<LockManager>,
+    /// This node's user store.
+    pub users: Addr<UserStore>,
+    /// This node's snapshot store, if the node has a log.
+    pub archive: Option<Addr<SnapshotStore>>,
+    /// The index into `destinations` of each other node, by node id.
+    of_node: Vec<usize>,
+    destinations: Vec<Recipient<Execute>>,
+}
+
+/// A logical partition of eventual tables: one id that any of its replicas can serve.
+#[derive(Debug)]
+struct SharedPartition {
+    /// The nodes that have a replica.
+    nodes: Vec<NodeId>,
+    /// The index in `nodes` of the replica that receives requests. Starts at this node, if it has a
+    /// replica.
+    selected: AtomicUsize,
+}
+
+impl SharedPartition {
+    fn selected(&self) -> NodeId {
+        self.nodes[self.selected.load(Ordering::Relaxed) % self.nodes.len()]
+    }
+}
+
+/// Pending acknowledgements from Buckets.
+type Acks = SmallVec<[oneshot::Receiver<()>; 2]>;
+
+/// Waits for all acknowledgements.
+async fn await_acks(ack: Acks) {
+    for ack in ack {
+        // A Bucket that has stopped has no clients to notify.
+        let _ = ack.await;
+    }
+}
+
+impl Router {
+    /// Creates the router. `shared` lists the replicas of each logical partition of eventual
+    /// tables.
+    #[allow(clippy::too_many_arguments, reason = "one for each kind of address in it")]
+    pub fn new(
+        node: NodeId,
+        topology: Arc<Topology>,
+        shared: Vec<Vec<PartitionId>>,
+        buckets: Vec<Addr<Bucket>>,
+        mut placed: Vec<Option<usize>>,
+        peers: BTreeMap<NodeId, Addr<Peer>>,
+        coordinator: Addr<Coordinator>,
+        locks: Addr<LockManager>,
+        users: Addr<UserStore>,
+        archive: Option<Addr<SnapshotStore>>,
+    ) -> Arc<Router> {
+        let mut destinations: Vec<Recipient<Execute>> =
+            buckets.iter().map(|bucket| bucket.clone().recipient()).collect();
+        let last = peers.keys().max().map_or(0, |node| usize::from(node.0));
+        let mut of_node = vec![0; last.max(usize::from(node.0)) + 1];
+        for (id, peer) in &peers {
+            of_node[usize::from(id.0)] = destinations.len();
+            destinations.push(peer.clone().recipient());
+        }
+        let shared: Vec<SharedPartition> = shared
+            .into_iter()
+            .enumerate()
+            .map(|(number, copies)| {
+                placed.push(copies.iter().find_map(|copy| placed[copy.index()]));
+                let home = |copy: &PartitionId| topology.placement().preferred(*copy);
+                let nodes: Vec<NodeId> = copies.iter().filter_map(home).collect();
+                let own = nodes.iter().position(|home| *home == node);
+                // Spread the nodes that have no replica over the different replicas.
+                let selected = own.unwrap_or(number + usize::from(node.0));
+                SharedPartition { nodes, selected: AtomicUsize::new(selected) }
+            })
+            .collect();
+        Arc::new(Router {
+            node,
+            topology,
+            shared,
+            buckets,
+            placed,
+            peers,
+            coordinator,
+            locks,
+            users,
+            archive,
+            of_node,
+            destinations,
+        })
+    }
+
+    /// Returns the last known leader of a partition, or the selected replica's node for an eventual
+    /// table.
+    #[inline]
+    pub fn leader(&self, partition: PartitionId) -> NodeId {
+        match self.topology.leader(partition) {
+            Some(leader) => leader,
+            None => self.shared(partition).map_or(self.node, SharedPartition::selected),
+        }
+    }
+
+    /// Returns the number of logical partitions of eventual tables. Their ids follow all other
+    /// partition ids.
+    pub fn shared_count(&self) -> usize {
+        self.shared.len()
+    }
+
+    fn shared(&self, partition: PartitionId) -> Option<&SharedPartition> {
+        self.shared.get(partition.index().checked_sub(self.topology.placement().len())?)
+    }
+
+    /// Returns whether a partition has several replicas, so that another node can take over after a
+    /// failure.
+    pub fn is_replicated(&self, partition: PartitionId) -> bool {
+        self.topology.placement().is_replicated(partition)
+            || self.shared(partition).is_some_and(|shared| shared.nodes.len() > 1)
+    }
+
+    /// Routes a logical partition to its next replica if its current one is on the unreachable
+    /// `node`.
+    pub fn avoid(&self, node: NodeId, partition: PartitionId) {
+        let Some(shared) = self.shared(partition) else { return };
+        let selected = shared.selected.load(Ordering::Relaxed);
+        if shared.selected() == node {
+            // If the exchange fails, another thread has already switched replicas.
+            let next = selected.wrapping_add(1);
+            let _ = shared.selected.compare_exchange(
+                selected,
+                next,
+                Ordering::Relaxed,
+                Ordering::Relaxed,
+            );
+            self.topology.bump_epoch();
+        }
+    }
+
+    /// Returns the number of destinations: local Buckets plus Peers.
+    pub fn destinations(&self) -> usize {
+        self.destinations.len()
+    }
+
+    /// Returns the destination index of every partition, in order of partition id.
+    pub fn routes(&self) -> impl Iterator<Item = u16> {
+        let all = self.topology.placement().len() + self.shared.len();
+        (0..all as u16).map(|id| self.route(PartitionId(id)) as u16)
+    }
+
+    /// Returns the index of the destination for a partition's operations.
+    #[inline]
+    pub fn route(&self, partition: PartitionId) -> usize {
+        let leader = self.leader(partition);
+        match self.placed[partition.index()] {
+            Some(bucket) if leader == self.node => bucket,
+            _ => self.of_node[usize::from(leader.0)],
+        }
+    }
+
+    /// Sends a batch to a destination. The mailbox stays bounded because each Session has at most
+    /// one batch in flight per destination.
+    #[inline]
+    pub fn execute(&self, destination: usize, execute: Execute) {
+        self.destinations[destination].do_send(execute);
+    }
+
+    /// Records a report of a partition's leader, and notifies the Coordinator if the report is new.
+    pub fn record_leader(&self, partition: PartitionId, node: NodeId, term: Term) {
+        if self.topology.learn(partition, node, term) {
+            self.coordinator.do_send(coordinator::LeaderElected(partition, node, term));
+        }
+    }
+
+    /// Notifies the Buckets and the Coordinator that a node is busy with long-running work.
+    pub fn notify_busy(&self, node: NodeId) {
+        // A stalled actor's mailbox must not grow, and its timers are not running.
+        self.buckets.iter().for_each(|bucket| drop(bucket.try_send(NodeBusy(node))));
+        drop(self.coordinator.try_send(coordinator::NodeBusy));
+    }
+
+    /// Sends a message to this node's lock manager.
+    pub fn send_to_locks(&self, message: ToLocks) {
+        self.locks.do_send(lock_manager::ForLocks(message));
+    }
+
+    /// Sends a partition's request to this node's snapshot store.
+    pub fn send_to_snapshot_store(&self, partition: PartitionId, order: ToSnapshotStore) {
+        if let Some(archive) = &self.archive {
+            archive.do_send(snapshot_store::SnapshotRequest(partition, order));
+        }
+    }
+
+    /// Delivers pub/sub messages to the worker threads in the bit mask `arbiters`
+    /// ([`quorate_pubsub::PublishedMessage::workers`]), except the sender `from`. The future completes when
+    /// all of these threads have the messages.
+    pub fn deliver_messages(
+        &self,
+        from: Option<u16>,
+        arbiters: u64,
+        messages: Bytes,
+    ) -> impl Future<Output = ()> + use<> {
+        let is_for = |arbiter: u16| Some(arbiter) != from && arbiters & worker_bit(arbiter) != 0;
+        await_acks(self.send_to_buckets(is_for, |delivered| DeliverMessages {
+            messages: messages.clone(),
+            delivered,
+        }))
+    }
+
+    /// Sends a subscription update to this node's worker threads, except the one that produced it.
+    /// The future completes when all have applied the update.
+    pub fn broadcast_subscriptions(
+        &self,
+        node: NodeId,
+        announcement: SubscriptionUpdate,
+    ) -> impl Future<Output = ()> + use<> {
+        let from = (node == self.node).then_some(announcement.arbiter);
+        let announcement = Arc::new(announcement);
+        await_acks(self.send_to_buckets(
+            |arbiter| Some(arbiter) != from,
+            |applied| ApplySubscriptions { node, announcement: announcement.clone(), applied },
+        ))
+    }
+
+    fn send_to_buckets<M>(
+        &self,
+        is_for: impl Fn(u16) -> bool,
+        message: impl Fn(oneshot::Sender<()>) -> M,
+    ) -> Acks
+    where
+        M: actix::Message<Result = ()> + Send + 'static,
+        Bucket: actix::Handler<M>,
+    {
+        let buckets = (0..).zip(&self.buckets).filter(|(arbiter, _)| is_for(*arbiter));
+        buckets
+            .map(|(_, bucket)| {
+                let (sender, ack) = oneshot::channel();
+                bucket.do_send(message(sender));
+                ack
+            })
+            .collect()
+    }
+
+    /// Sends each effect of the partitions to its recipient, and empties `effects`.
+    pub fn dispatch(&self, effects: &mut Vec<PartitionEffect>) {
+        if effects.is_empty() {
+            return;
+        }
+        let mut dispatch = Dispatch::default();
+        for effect in effects.drain(..) {
+            match effect {
+                PartitionEffect::Coordinator(to, message) => {
+                    dispatch.to_coordinator(self, to, message)
+                }
+                PartitionEffect::Partition(to, message) => dispatch.to_partition(self, to, message),
+                PartitionEffect::Replica(node, to, message) => {
+                    dispatch.to_replica(self, node, to, message)
+                }
+                PartitionEffect::Locks(message) => self.send_to_locks(message),
+                PartitionEffect::Wake(waiter) => dispatch.to_client(self, waiter),
+            }
+        }
+        dispatch.send(self);
+    }
+}

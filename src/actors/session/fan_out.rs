@@ -1,0 +1,136 @@
+//! Sends the operations of one command to partitions: to all in parallel, to each in sequence, or
+//! to a single one.
+
+use super::outcome::into_replies;
+use super::pipeline::Sink;
+use super::{Session, redirect};
+use crate::actors::bucket::{Execute, Outcome, ReplyTo};
+use crate::actors::worker::WorkerState;
+use quorate_base::ids::PartitionId;
+use quorate_batch::{Batch, OpHead, Replies};
+use quorate_commands::plan::ReplyLayout;
+use quorate_commands::reply::Reply;
+use quorate_commands::scan::ClusterScan;
+use std::io;
+use std::rc::Rc;
+use tokio::sync::oneshot;
+
+impl Session {
+    /// Runs a command on every partition independently, and writes the reply.
+    pub(super) async fn fan_out(
+        &mut self,
+        batches: Vec<(PartitionId, Batch)>,
+        layout: ReplyLayout,
+    ) -> io::Result<()> {
+        let mut out = std::mem::take(&mut self.out);
+        self.fan_out_into(batches, layout, &mut out).await?;
+        self.out = out;
+        self.write_out().await
+    }
+
+    /// Executes each partition's batch and appends the merged reply.
+    pub(super) async fn fan_out_into(
+        &mut self,
+        batches: Vec<(PartitionId, Batch)>,
+        layout: ReplyLayout,
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
+        let mut owners = Vec::new();
+        for (owner, (partition, batch)) in batches.iter().enumerate() {
+            let destination = self.local.router.route(*partition) as u16;
+            self.gathered.flight.ops(destination, batch);
+            owners.extend(std::iter::repeat_n(owner, batch.len()));
+        }
+        let mut replies: Vec<Replies> = batches.iter().map(|_| Replies::default()).collect();
+        let mut keep = |place: usize, reply: &[u8]| replies[owners[place]].push(reply);
+        self.execute_gathered(Sink::Callback(&mut keep)).await?;
+        layout.merge(&replies, &mut Reply::new(out, self.state.client.resp3));
+        Ok(())
+    }
+
+    /// Executes one operation on its partition's leader and appends the reply.
+    pub(super) async fn execute_one<'a>(
+        &mut self,
+        head: OpHead,
+        args: impl IntoIterator<Item = &'a [u8]>,
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
+        // Bypass the cached routes, because the leader may have changed.
+        let destination = self.local.router.route(head.partition) as u16;
+        self.gathered.flight.op(destination, head, args);
+        self.execute_gathered(Sink::Callback(&mut |_, reply| out.extend_from_slice(reply))).await
+    }
+
+    /// Runs a command that visits partitions in sequence, and writes the reply.
+    pub(super) async fn scan(&mut self, mut walk: ClusterScan) -> io::Result<()> {
+        self.run_scan(&mut walk).await?;
+        let pages = walk.take_pages();
+        let mut out = std::mem::take(&mut self.out);
+        walk.finish(&mut Reply::new(&mut out, self.state.client.resp3));
+        self.check_output_limit(out.len() + pages.iter().map(Vec::len).sum::<usize>())?;
+        self.out = out;
+        self.write_out().await?;
+        let mute = self.mute;
+        for page in pages.into_iter().filter(|_| !mute) {
+            self.write(&page).await?;
+            // Yield, so that a fast reader does not monopolise the thread.
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Runs a command that visits partitions in sequence inside an `EXEC`, and appends the reply.
+    pub(super) async fn scan_into(
+        &mut self,
+        mut walk: ClusterScan,
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
+        self.run_scan(&mut walk).await?;
+        walk.finish(&mut Reply::new(out, self.state.client.resp3));
+        Ok(())
+    }
+
+    /// Runs the steps of a cluster scan. Other clients are served between steps.
+    async fn run_scan(&mut self, walk: &mut ClusterScan) -> io::Result<()> {
+        self.scans += 1;
+        let seed =
+            [self.local.stats().now.0, self.state.client.id, self.scans].map(u64::to_le_bytes);
+        walk.seed(self.local.setup.hasher.hash(seed.as_flattened()));
+        let mut batch = Batch::new();
+        while let Some(partition) = walk.step(&mut batch) {
+            let destination = self.local.router.route(partition) as u16;
+            self.gathered.flight.ops(destination, &batch);
+            batch.clear();
+            self.execute_gathered(Sink::Callback(&mut |_, reply| walk.on_reply(reply))).await?;
+            // Tasks that keep waking each other run dozens of times before the runtime polls the
+            // sockets. Yielding waits for that poll.
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+}
+
+/// Sends a batch to a partition's leader. The caller may drop the receiver to ignore the outcome.
+pub(super) fn send(
+    local: &WorkerState,
+    partition: PartitionId,
+    batch: Batch,
+) -> oneshot::Receiver<Outcome> {
+    let (answer, outcome) = oneshot::channel();
+    let (replies, answer) = (Replies::default(), ReplyTo::Session(answer));
+    local.router.execute(local.router.route(partition), Execute { batch, replies, answer });
+    outcome
+}
+
+/// Waits for the replies to a batch, and retries on the new leader if the recipient was not the
+/// leader.
+pub(super) async fn await_replies(
+    local: Rc<WorkerState>,
+    outcome: oneshot::Receiver<Outcome>,
+) -> io::Result<Replies> {
+    let (batch, replies) = into_replies(outcome.await)?;
+    match replies.not_leader.is_empty() {
+        true => Ok(replies),
+        false => Ok(redirect::retry_on_leader(batch, replies, local).await?.1),
+    }
+}

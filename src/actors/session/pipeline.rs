@@ -1,0 +1,384 @@
+//! The execution loop: sends the gathered requests, waits for their replies, and writes them.
+//!
+//! A [`InFlight`](quorate_batch::in_flight::InFlight) decides which requests may be sent and which reply
+//! comes next. This module does the I/O: each destination has at most one batch in flight, and
+//! transactions that start together share one message. Replies are written in order, in a single
+//! write unless that would delay the client.
+
+use super::outcome::{into_replies, stopping};
+use super::transaction::{write_exec_result, write_result};
+use super::{Gathered, READ_BYTES, Session, redirect};
+use crate::actors::bucket::{Execute, Outcome, ReplyTo, Serve};
+use crate::actors::coordinator::{Begin, Start};
+use crate::actors::submission::{Served, Submitted};
+use quorate_batch::in_flight::{KEEP_BYTES_MAX, op_keys, pipeline_key};
+use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::{Batch, Replies};
+use quorate_commands::Redis;
+use quorate_commands::latency::SlowArgs;
+use quorate_commands::plan::ReplyLayout;
+use quorate_commands::reply::Reply;
+use quorate_commands::spec::Spec;
+use quorate_commands::transaction::{Counts, ExecReplyPlan, Step};
+use quorate_store::tables::KeyHasher;
+use quorate_txn::protocol::{LockKey, TxnRequest, TxnResult};
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+
+/// The initial capacity of a transaction's reply. A status or an integer fits.
+const SHORT_REPLY_BYTES: usize = 32;
+
+/// The maximum number of concurrent transactions per connection.
+pub(super) const TRANSACTIONS_MAX: usize = 128;
+
+/// The limit, in bytes, on replies buffered behind an earlier request. Above it, only that request
+/// makes progress.
+pub(super) const HELD_BYTES_MAX: usize = 1 << 20;
+
+/// Ready replies are written once they reach this many bytes, or after the delay in the next
+/// constant.
+const WRITE_BYTES: usize = 64 << 10;
+const WRITE_DELAY_MAX: Duration = Duration::from_millis(1);
+
+/// A gathered transaction that has not started yet.
+pub(super) struct PendingTxn {
+    pub work: TxnRequest,
+    pub finish: Finish,
+    pub spec: &'static Spec,
+    /// The arguments, for the slow log.
+    pub slowlog_args: SlowArgs,
+    pub resp3: bool,
+}
+
+/// The method for combining a transaction's replies into the client's reply.
+pub(super) enum Finish {
+    /// Merge the partial replies of one command.
+    One(ReplyLayout),
+    /// Build the array reply of an `EXEC`.
+    Exec(ExecReplyPlan),
+}
+
+impl Finish {
+    fn reply(&self, ended: TxnResult, reply: &mut Reply<'_>) {
+        match self {
+            Finish::One(layout) => {
+                write_result(ended, reply, |replies, reply| layout.merge(&replies, reply));
+            }
+            Finish::Exec(script) => write_exec_result(ended, reply, |replies, reply| {
+                reply.array(script.steps.len());
+                let mut counts = Counts::default();
+                script.steps.iter().for_each(|step| step.merge(&replies, &mut counts, reply));
+            }),
+        }
+    }
+}
+
+/// Returns whether an `EXEC` can be pipelined. It must access only individual keys: no watched
+/// keys, whole tables or connection state.
+pub(super) fn can_pipeline_exec(work: &TxnRequest, script: &ExecReplyPlan) -> bool {
+    let keys_only =
+        |batch: &Batch| batch.heads().all(|head| Redis::scope(head.code) == Scope::Keys);
+    !work.parts.is_empty()
+        && !script.steps.iter().any(|step| matches!(step, Step::Deferred(..)))
+        && work.parts.iter().all(|(_, share)| share.watched.is_empty() && keys_only(&share.batch))
+        && keys_only(&work.coordinator_ops)
+}
+
+/// Appends the hashes of a transaction's keys to `keys`.
+fn work_keys(work: &TxnRequest, hasher: KeyHasher, keys: &mut Vec<u64>) {
+    for (_, share) in &work.parts {
+        share.batch.iter().for_each(|op| op_keys::<Redis>(&op, hasher, keys));
+        for claim in &share.locks {
+            if let LockKey::Key(table, key) = &claim.key {
+                keys.push(pipeline_key(hasher, *table, key));
+            }
+        }
+    }
+}
+
+/// The destination of replies.
+pub(super) enum Sink<'a> {
+    /// The client's connection.
+    Client,
+    /// A callback that receives each reply with its index.
+    Callback(&'a mut dyn FnMut(usize, &[u8])),
+}
+
+/// The location of a destination's in-flight batch.
+#[derive(Default)]
+pub(super) enum BatchState {
+    /// No batch is in flight, or the batch is with this thread's Bucket.
+    #[default]
+    Here,
+    /// The batch was sent to another thread or node at the given time.
+    Sent(oneshot::Receiver<Outcome>, Instant),
+    /// Part of the batch reached a non-leader and is being retried. The duration is that of the
+    /// first attempt.
+    Redirected(Redirected, Duration),
+}
+
+type Redirected = Pin<Box<dyn Future<Output = io::Result<(Batch, Replies)>>>>;
+
+/// A transaction in progress.
+pub(super) struct RunningTxn {
+    number: u32,
+    spread: TxnReplyInfo,
+    at: Instant,
+    ended: oneshot::Receiver<TxnResult>,
+}
+
+/// The part of a [`PendingTxn`] that is needed to build its reply.
+struct TxnReplyInfo {
+    finish: Finish,
+    spec: &'static Spec,
+    slowlog_args: SlowArgs,
+    resp3: bool,
+}
+
+impl Gathered {
+    /// Ends gathering and computes the dependencies between the requests.
+    #[inline]
+    fn seal(&mut self, hasher: KeyHasher) {
+        let Gathered { flight, transactions, .. } = self;
+        flight.seal::<Redis>(hasher, |number, keys| {
+            if let Some(spread) = &transactions[number] {
+                work_keys(&spread.work, hasher, keys);
+            }
+        });
+    }
+}
+
+impl Session {
+    /// Executes the gathered requests and passes their replies to `sink`.
+    pub(super) async fn execute_gathered(&mut self, mut sink: Sink<'_>) -> io::Result<()> {
+        if self.gathered.flight.is_empty() {
+            return Ok(());
+        }
+        self.gathered.seal(self.local.setup.hasher);
+        loop {
+            match &mut sink {
+                Sink::Client => self.gathered.flight.collect_into(&mut self.out),
+                Sink::Callback(keep) => {
+                    self.gathered.flight.collect(|place, reply, _| keep(place, reply));
+                }
+            }
+            if self.gathered.flight.is_done() {
+                break;
+            }
+            // Collecting replies may have unblocked further requests.
+            self.start();
+            if self.out.len() >= WRITE_BYTES {
+                self.write_collected().await?;
+                continue;
+            }
+            let is_incomplete = match self.out.is_empty() {
+                true => poll_fn(|context| self.poll(context)).await?,
+                false => {
+                    match timeout(WRITE_DELAY_MAX, poll_fn(|context| self.poll(context))).await {
+                        Ok(is_incomplete) => is_incomplete?,
+                        Err(_) => {
+                            self.write_collected().await?;
+                            continue;
+                        }
+                    }
+                }
+            };
+            if is_incomplete {
+                // The batch was cut short. Let the runtime poll the sockets before the rest is
+                // resent.
+                tokio::task::yield_now().await;
+            }
+        }
+        // This is `write_collected` inlined, which saves a future per round.
+        if !self.out.is_empty() {
+            let out = std::mem::take(&mut self.out);
+            self.write(&out).await?;
+            self.out = out;
+            self.out.clear();
+        }
+        self.recycle();
+        Ok(())
+    }
+
+    /// Starts the transactions and sends the batches that are ready.
+    #[inline]
+    fn start(&mut self) {
+        let begun = self.gathered.flight.start();
+        if !begun.is_empty() {
+            self.begin(begun);
+        }
+        for destination in 0..self.in_flight.len() {
+            let Some((batch, replies)) = self.gathered.flight.send(destination) else { continue };
+            if self.local.is_own(destination) {
+                let slot = self.entry.slot.clone();
+                if self.local.submissions.submit(Submitted { batch, replies, slot }) {
+                    self.local.bucket.do_send(Serve);
+                }
+                continue;
+            }
+            let (answer, outcome) = oneshot::channel();
+            let answer = ReplyTo::Session(answer);
+            self.local.router.execute(destination, Execute { batch, replies, answer });
+            self.in_flight[destination] = BatchState::Sent(outcome, Instant::now());
+        }
+    }
+
+    fn begin(&mut self, numbers: Vec<u32>) {
+        let at = Instant::now();
+        let mut starts = Vec::with_capacity(numbers.len());
+        for number in numbers {
+            let Some(spread) = self.gathered.transactions[number as usize].take() else { continue };
+            let PendingTxn { work, finish, spec, slowlog_args, resp3 } = spread;
+            let spread = TxnReplyInfo { finish, spec, slowlog_args, resp3 };
+            let (sender, ended) = oneshot::channel();
+            starts.push(Start { work, fails_fast: false, ended: sender });
+            self.transactions.push(RunningTxn { number, spread, at, ended });
+        }
+        self.local.counters.borrow_mut().transactions += starts.len() as u64;
+        self.local.router.coordinator.do_send(Begin(starts));
+    }
+
+    /// Polls until a batch or transaction completes. The value is true if a batch has unanswered
+    /// operations.
+    #[inline]
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        if let Some(destination) = self.gathered.flight.awaited() {
+            return self.poll_destination(destination, context);
+        }
+        self.poll_all(context)
+    }
+
+    fn poll_all(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        let (mut is_incomplete, mut has_come) = (false, false);
+        for destination in 0..self.in_flight.len() {
+            if let Poll::Ready(left) = self.poll_destination(destination, context) {
+                is_incomplete |= left?;
+                has_come = true;
+            }
+        }
+        let mut index = 0;
+        while let Some(begun) = self.transactions.get_mut(index) {
+            match Pin::new(&mut begun.ended).poll(context) {
+                Poll::Pending => index += 1,
+                Poll::Ready(ended) => {
+                    let ended = ended.map_err(|_| stopping())?;
+                    let begun = self.transactions.swap_remove(index);
+                    self.end(begun, ended);
+                    has_come = true;
+                }
+            }
+        }
+        match has_come {
+            true => Poll::Ready(Ok(is_incomplete)),
+            false => Poll::Pending,
+        }
+    }
+
+    /// Polls a destination's in-flight batch. The value is true if the batch has unanswered
+    /// operations.
+    #[inline]
+    fn poll_destination(
+        &mut self,
+        destination: usize,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<bool>> {
+        if matches!(self.in_flight[destination], BatchState::Here) {
+            if !self.gathered.flight.is_in_flight(destination) {
+                return Poll::Pending;
+            }
+            let Poll::Ready(served) = self.entry.slot.poll(context) else { return Poll::Pending };
+            let Served { batch, replies, took } = served;
+            if replies.not_leader.is_empty() {
+                return Poll::Ready(Ok(self.complete_batch(destination, batch, replies, took)));
+            }
+            self.redirect(destination, batch, replies, took);
+        }
+        self.poll_elsewhere(destination, context)
+    }
+
+    fn poll_elsewhere(
+        &mut self,
+        destination: usize,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<bool>> {
+        loop {
+            let (back, took) = match &mut self.in_flight[destination] {
+                BatchState::Here => return Poll::Pending,
+                BatchState::Sent(outcome, since) => match Pin::new(outcome).poll(context) {
+                    Poll::Pending => return Poll::Pending,
+                    Poll::Ready(outcome) => (into_replies(outcome), since.elapsed()),
+                },
+                BatchState::Redirected(redirected, took) => match redirected.as_mut().poll(context)
+                {
+                    Poll::Pending => return Poll::Pending,
+                    Poll::Ready(settled) => (settled, *took),
+                },
+            };
+            let (batch, replies) = back?;
+            if replies.not_leader.is_empty() {
+                self.in_flight[destination] = BatchState::Here;
+                return Poll::Ready(Ok(self.complete_batch(destination, batch, replies, took)));
+            }
+            self.redirect(destination, batch, replies, took);
+        }
+    }
+
+    /// Starts retrying the operations that reached a non-leader.
+    fn redirect(&mut self, destination: usize, batch: Batch, replies: Replies, took: Duration) {
+        let redirected = redirect::retry_on_leader(batch, replies, self.local.clone());
+        self.in_flight[destination] = BatchState::Redirected(Box::pin(redirected), took);
+    }
+
+    /// Records a batch's replies. Returns whether some operations are unanswered and must be
+    /// resent.
+    #[inline]
+    fn complete_batch(
+        &mut self,
+        destination: usize,
+        batch: Batch,
+        replies: Replies,
+        took: Duration,
+    ) -> bool {
+        self.note_batch(&batch, &replies, took);
+        self.gathered.flight.complete_batch(destination, batch, replies)
+    }
+
+    fn end(&mut self, begun: RunningTxn, ended: TxnResult) {
+        let RunningTxn {
+            number,
+            spread: TxnReplyInfo { finish, spec, slowlog_args, resp3 },
+            at,
+            ..
+        } = begun;
+        let mut reply = Vec::with_capacity(SHORT_REPLY_BYTES);
+        finish.reply(ended, &mut Reply::new(&mut reply, resp3));
+        self.local.note_reply(Some(spec), &reply);
+        self.record_duration(spec, slowlog_args, at);
+        self.gathered.flight.end(number, reply);
+    }
+
+    pub(super) async fn write_collected(&mut self) -> io::Result<()> {
+        let out = std::mem::take(&mut self.out);
+        self.write(&out).await?;
+        self.out = out;
+        self.out.clear();
+        Ok(())
+    }
+
+    /// Clears the gathered requests, and frees buffers that have grown large.
+    pub(super) fn recycle(&mut self) {
+        self.gathered.flight.clear();
+        self.gathered.transactions.clear();
+        if self.out.capacity() > KEEP_BYTES_MAX {
+            self.out = Vec::new();
+        }
+        if self.input.is_empty() && self.input.capacity() > KEEP_BYTES_MAX {
+            self.input = Vec::with_capacity(READ_BYTES);
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! The pub/sub and `CLIENT TRACKING` commands of a Session.
+
+use super::{Session, State, killed};
+use crate::actors::bucket::BucketQuery;
+use crate::actors::worker::WorkerState;
+use quorate_commands::argv::Argv;
+use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
+use quorate_commands::pubsub::{self, PubSubCall};
+use quorate_commands::reply::Reply;
+use quorate_commands::tracking::read_mode;
+use quorate_pubsub::{CHANNEL_BYTES_MAX, TopicKind, TrackingMode};
+use std::future::poll_fn;
+use std::io;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::task::yield_now;
+use tokio::time::timeout;
+
+/// The number of topics that a client subscribes to or unsubscribes from before yielding.
+const TOPICS_AT_ONCE: usize = 1_000;
+
+/// The timeout for acknowledgements of a subscription update. Recipients that miss it are assumed
+/// to be busy.
+const ACK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Publishes a client's message.
+pub(super) fn publish(
+    kind: TopicKind,
+    argv: Argv<'_>,
+    state: &State,
+    local: &WorkerState,
+    reply: &mut Reply<'_>,
+) {
+    let (channel, payload) = (argv.get(1), argv.get(2));
+    if channel.len() > CHANNEL_BYTES_MAX {
+        let text = format!("ERR a channel's name has {CHANNEL_BYTES_MAX} bytes at most");
+        return reply.error(&text);
+    }
+    reply.int(local.publish(kind, channel, payload).cast_signed());
+    if state.client.topics.any() {
+        // A client that subscribes to the channel receives its own message before the reply.
+        state.output.send_messages();
+    }
+}
+
+/// Removes all of a client's subscriptions and disables tracking. If there are many topics,
+/// [`leave_topics`] removes the rest in the background.
+pub(super) fn forget_topics(state: &mut State, local: &Rc<WorkerState>) {
+    let (client, mut topics) = (state.client.id, state.entry.topics.borrow_mut().clear());
+    topics.by_ref().take(TOPICS_AT_ONCE).for_each(|(kind, name)| {
+        local.unsubscribe(kind, &name, client);
+    });
+    if topics.len() > 0 {
+        actix_rt::spawn(leave_topics(topics.collect(), client, local.clone()));
+    }
+    state.client.topics = state.entry.topics.borrow().counts();
+    local.untrack(client);
+    state.client.tracking = TrackingMode::default();
+}
+
+/// Unsubscribes from topics in chunks, and yields between chunks.
+async fn leave_topics(topics: Vec<(TopicKind, Box<[u8]>)>, client: u64, local: Rc<WorkerState>) {
+    for some in topics.chunks(TOPICS_AT_ONCE) {
+        yield_now().await;
+        some.iter().for_each(|(kind, name)| local.unsubscribe(*kind, name, client));
+    }
+}
+
+impl Session {
+    /// Removes all subscriptions, and sends the messages already published ahead of the next reply.
+    pub(super) async fn leave_topics(&mut self) {
+        let topics: Vec<_> = self.entry.topics.borrow_mut().clear().collect();
+        leave_topics(topics, self.state.client.id, self.local.clone()).await;
+        self.count_topics();
+        self.output.send_messages();
+    }
+
+    /// Fetches missed subscription updates if this thread has stalled. Call this before publishing.
+    pub(super) async fn catch_up(&self) -> io::Result<()> {
+        if self.local.has_stalled() {
+            self.await_ack(self.local.request_sync()).await?;
+            self.local.has_caught_up();
+        }
+        Ok(())
+    }
+
+    /// Executes a pub/sub command. All earlier commands must have been answered.
+    pub(super) async fn serve_call(
+        &mut self,
+        call: PubSubCall,
+        argv: Argv<'_>,
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
+        let resp3 = self.state.client.resp3;
+        let mut reply = Reply::new(out, resp3);
+        match call {
+            PubSubCall::Publish(kind) => {
+                self.catch_up().await?;
+                publish(kind, argv, &self.state, &self.local, &mut reply);
+            }
+            PubSubCall::Query(tell) => {
+                self.local.with_subscriptions(|all| {
+                    pubsub::write_query_reply(tell, all, argv, &mut reply)
+                });
+            }
+            PubSubCall::Subscribe(kind) => {
+                let patterns = self.local.with_subscriptions(|all| all.patterns_cost());
+                if let Err(error) = self.entry.topics.borrow().admit(kind, argv.from(1), patterns) {
+                    reply.error(&error);
+                    return Ok(());
+                }
+                self.output.hold_messages();
+                self.output.subscribe(true);
+                for first in (1..argv.len()).step_by(TOPICS_AT_ONCE) {
+                    for name in argv.from(first).take(TOPICS_AT_ONCE) {
+                        if self.entry.topics.borrow_mut().add(kind, name) {
+                            let client = self.state.client.id;
+                            self.local.subscribe(kind, name, client, &self.output);
+                        }
+                        let left = self.entry.topics.borrow().counts().reply_count(kind);
+                        pubsub::confirm(call, Some(name), left, &mut reply);
+                    }
+                    self.count_topics();
+                    // Any message published after the confirmation must reach the client.
+                    self.await_ack(self.local.next_announcement()).await?;
+                }
+                if self.entry.login.has_changed.get() {
+                    self.entry.review();
+                }
+                self.output.release_messages();
+            }
+            PubSubCall::Track => return self.track(argv, out).await,
+            PubSubCall::Unsubscribe(kind) => {
+                // Send the messages published so far ahead of the confirmation.
+                self.output.send_messages();
+                let named: Vec<Box<[u8]>> = argv.from(1).map(Box::from).collect();
+                let names =
+                    if named.is_empty() { self.entry.topics.borrow().names(kind) } else { named };
+                for (place, name) in names.iter().enumerate() {
+                    if place > 0 && place.is_multiple_of(TOPICS_AT_ONCE) {
+                        yield_now().await;
+                    }
+                    if self.entry.topics.borrow_mut().remove(kind, name) {
+                        self.local.unsubscribe(kind, name, self.state.client.id);
+                    }
+                    let left = self.entry.topics.borrow().counts().reply_count(kind);
+                    pubsub::confirm(call, Some(name), left, &mut reply);
+                }
+                if names.is_empty() {
+                    let left = self.entry.topics.borrow().counts().reply_count(kind);
+                    pubsub::confirm(call, None, left, &mut reply);
+                }
+                // Messages that arrived in the meantime must also precede the confirmation.
+                self.output.send_messages();
+                self.count_topics();
+            }
+        }
+        Ok(())
+    }
+
+    /// Executes `CLIENT TRACKING`.
+    async fn track(&mut self, argv: Argv<'_>, out: &mut Vec<u8>) -> io::Result<()> {
+        let mode = match read_mode(&self.state.client, argv) {
+            Ok(mode) if mode.redirect.is_some() && !self.client_exists(mode.redirect).await? => {
+                Err("ERR The client ID you want redirect to does not exist".to_owned())
+            }
+            mode => mode,
+        };
+        let mut reply = Reply::new(out, self.state.client.resp3);
+        let mode = match mode {
+            Ok(mode) => mode,
+            Err(error) => {
+                reply.error(&error);
+                return Ok(());
+            }
+        };
+        let client = self.state.client.id;
+        if mode.is_on {
+            self.output.listen();
+            self.local.track(client, &self.output, mode.clone());
+            // No change made after the confirmation may be missed.
+            self.await_ack(self.local.next_announcement()).await?;
+        } else {
+            self.local.untrack(client);
+        }
+        self.state.client.tracking = mode;
+        self.state.info_changed = true;
+        reply.ok();
+        Ok(())
+    }
+
+    /// Returns whether a client with this id is connected to the node.
+    async fn client_exists(&self, client: Option<u64>) -> io::Result<bool> {
+        for bucket in &self.local.router.buckets {
+            let response = bucket.send(BucketQuery(WorkerRequest::Clients)).await;
+            if let Ok(WorkerResponse::Clients(clients)) = response
+                && clients.iter().any(|info| Some(info.id) == client)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Prepares the reads of a tracking client: sends the invalidations for all earlier changes,
+    /// then tracks the keys about to be read. Later invalidations are held until the replies have
+    /// been sent.
+    pub(super) async fn begin_reads(&mut self) -> io::Result<()> {
+        if !self.await_ack(self.local.request_sync()).await? {
+            self.local.invalidate(self.state.client.id, None);
+        }
+        self.output.send_messages();
+        self.output.hold_messages();
+        let client = self.state.client.id;
+        let reads = std::mem::take(&mut self.state.reads);
+        self.local.expect_reads(client);
+        reads.keys.argv().from(0).for_each(|key| self.local.note_read(client, key));
+        reads.writes.argv().from(0).for_each(|key| self.local.expect_write(client, key));
+        self.state.reads.writing = !reads.writes.argv().is_empty();
+        Ok(())
+    }
+
+    /// Finishes the writes of a `NOLOOP` client, after waiting for all of their change
+    /// notifications.
+    pub(super) async fn end_writes(&mut self) -> io::Result<()> {
+        let is_acknowledged = self.await_ack(self.local.request_sync()).await?;
+        self.local.finish_writes(self.state.client.id);
+        if !is_acknowledged {
+            self.local.invalidate(self.state.client.id, None);
+        }
+        self.state.reads.writing = false;
+        Ok(())
+    }
+
+    /// Releases the invalidations that were held behind the replies.
+    pub(super) fn end_reads(&self) {
+        self.output.free_messages();
+        if self.local.may_miss_changes() {
+            self.local.invalidate(self.state.client.id, None);
+        }
+    }
+
+    /// Updates the client's subscription counts.
+    fn count_topics(&mut self) {
+        self.state.client.topics = self.entry.topics.borrow().counts();
+        self.output.subscribe(self.state.client.topics.any());
+        self.state.info_changed = true;
+        self.update_info();
+    }
+
+    /// Waits until enough published messages have been acknowledged that no send window is full.
+    pub(super) async fn wait_for_window(&mut self) -> io::Result<()> {
+        let local = self.local.clone();
+        self.wait(|context| local.poll_window(context)).await
+    }
+
+    /// Waits until a subscription update has been acknowledged, and returns false on a timeout.
+    /// Giving up is safe, because a stalled thread fetches missed updates before it publishes.
+    pub(super) async fn await_ack(&self, announcement: u64) -> io::Result<bool> {
+        let local = self.local.clone();
+        let heard = self.wait(|context| local.poll_acknowledged(announcement, context));
+        timeout(ACK_TIMEOUT, heard).await.map_or(Ok(false), |heard| heard.map(|()| true))
+    }
+
+    /// Waits for `ready`, or returns an error if the Session is killed.
+    pub(super) async fn wait(&self, ready: impl Fn(&Context<'_>) -> Poll<()>) -> io::Result<()> {
+        poll_fn(|context| match self.entry.signal.poll_kill(context) {
+            true => Poll::Ready(Err(killed())),
+            false => ready(context).map(Ok),
+        })
+        .await
+    }
+}

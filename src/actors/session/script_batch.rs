@@ -1,0 +1,346 @@
+//! Script calls that run under locks. A task drives each [`Job`] between the Coordinator, the
+//! worker thread's Lua evaluator and a Runner. Calls that need the same keys are batched into one
+//! transaction.
+
+use crate::actors::coordinator::{BeginInteractive, Proceed, TxnEvent};
+use crate::actors::runner::{RunLong, RunnerEvent};
+use crate::actors::worker::{ScriptTxnResult, WorkerState};
+use futures::future::join_all;
+use quorate_base::ids::{PartitionId, TableIndex, TxnId};
+use quorate_batch::Replies;
+use quorate_batch::refusal::Refusal;
+use quorate_commands::reply::Reply;
+use quorate_scripting::batching::{
+    CallGroup, GroupSplit, QueuedCall, ReadyBatch, TxnBatchId, split,
+};
+use quorate_scripting::call::CallList;
+use quorate_scripting::job::{CallResults, Job, JobMode, JobStep};
+use quorate_txn::coordinator::{LockedRead, NextStep};
+use quorate_txn::protocol::{TxnPart, TxnResult, Watched};
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, interval, timeout};
+
+/// How long a running batch delays the next batch for the same keys. After that, the next batch
+/// waits for the locks, with a timeout.
+const HOLD_BACK_MAX: Duration = Duration::from_millis(100);
+
+/// How often a call on a Runner is checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long a Runner waits for a key. The lock's holder may itself be waiting for the Runner.
+const FETCH_MAX: Duration = Duration::from_millis(250);
+
+/// A batch is split once one call has delayed the other calls, and held their keys, for this long.
+const SPLIT_AFTER: Duration = Duration::from_millis(250);
+
+/// A batch is also split once its calls have run for this long in total.
+const BATCH_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// A call waits for a free Runner for this much longer than `limits.script_time`.
+const QUEUE_GRACE: Duration = Duration::from_secs(1);
+
+const STOPPING: TxnResult = TxnResult::Unknown(Refusal::Stopping);
+
+/// Runs a client's calls, batched with other clients' calls that need the same keys.
+pub(super) async fn join(local: &Rc<WorkerState>, calls: CallList) -> ScriptTxnResult {
+    let place = local.routing_context(TableIndex::default(), false);
+    let key_hashes = local.scripts.predicted_keys.borrow().key_hashes(&calls, &place);
+    let (client, result) = oneshot::channel();
+    let ready =
+        local.scripts.txn_batches.borrow_mut().submit(QueuedCall { calls, key_hashes, client });
+    if let Some(ready) = ready {
+        actix_rt::spawn(run_batch(local.clone(), ready));
+    }
+    result.await.unwrap_or(Err(STOPPING))
+}
+
+async fn run_batch(
+    local: Rc<WorkerState>,
+    (id, clients): ReadyBatch<oneshot::Sender<ScriptTxnResult>>,
+) {
+    let mut running = pin!(serve(&local, CallGroup { clients, waits_together: false }));
+    let has_ended = timeout(HOLD_BACK_MAX, &mut running).await.is_ok();
+    release(&local, id);
+    if !has_ended {
+        running.await;
+    }
+}
+
+/// Runs a group of calls as one transaction and answers its clients. A refused group is retried in parts.
+async fn serve(local: &WorkerState, group: CallGroup<oneshot::Sender<ScriptTxnResult>>) {
+    let mut calls = CallList::default();
+    group.clients.iter().for_each(|one| calls.extend(&one.calls, 0..one.calls.ops().len()));
+    let result = run(local, calls, None, group.waits_together).await;
+    let (answered, retried) = match &result {
+        Err(TxnResult::Refused(refusal)) => {
+            let GroupSplit { retried, refused } = split(group, refusal, &local.setup.slot_map);
+            (refused, retried)
+        }
+        _ => (group.clients, Vec::new()),
+    };
+    let mut next = 0..;
+    for QueuedCall { calls, client, .. } in answered {
+        // If the client has disconnected, the result is dropped.
+        let _ = client.send(result.as_ref().map_err(TxnResult::clone).map(|all| {
+            let mut answers = Replies::default();
+            let own = next.by_ref().take(calls.ops().len());
+            own.for_each(|index| answers.push(all.answers.get(index)));
+            CallResults { answers, other_tables: all.other_tables }
+        }));
+    }
+    join_all(retried.into_iter().map(|group| Box::pin(serve(local, group)))).await;
+}
+
+fn release(local: &Rc<WorkerState>, id: TxnBatchId) {
+    let ready = local.scripts.txn_batches.borrow_mut().release(id);
+    if let Some(ready) = ready {
+        actix_rt::spawn(run_batch(local.clone(), ready));
+    }
+}
+
+/// Runs calls as one transaction. For a `MULTI`, `watched` has the keys that must be unchanged.
+///
+/// Several independent calls are refused after a short wait for locks or a leader, unless
+/// `waits_together` is set.
+pub(super) async fn run(
+    local: &WorkerState,
+    calls: CallList,
+    watched: Option<Vec<(PartitionId, Watched)>>,
+    waits_together: bool,
+) -> ScriptTxnResult {
+    let (calls, predictions) = (Arc::new(calls), &local.scripts.predicted_keys);
+    let place = local.routing_context(TableIndex::default(), false);
+    let mut mode = JobMode { is_atomic: watched.is_some(), waits_together, may_guess: true };
+    loop {
+        let has_predictions = predictions.borrow().expects_more(&calls);
+        let mut shares = predictions.borrow().initial_locks(&calls, &place);
+        Job::watch(&calls, watched.clone().unwrap_or_default(), &mut shares);
+        let job = Job::new(calls.clone(), mode, &local.scripts.evaluator.borrow());
+        let (tell, events) = mpsc::unbounded_channel();
+        let mut driver = BatchDriver {
+            local,
+            job,
+            event_sender: Some(tell),
+            events,
+            attempt: None,
+            spent: (0, Duration::ZERO),
+            spent_by_all: Duration::ZERO,
+        };
+        let Err(ended) = driver.drive(shares).await else {
+            let (results, learned) = driver.job.finish();
+            learned.into_iter().for_each(|habit| predictions.borrow_mut().learn(habit));
+            return Ok(results);
+        };
+        // The transaction may have failed because of a predicted key that no call needs.
+        let was_speculative = mode.may_guess && (has_predictions || driver.job.has_guessed());
+        if !was_speculative || driver.job.may_split() || !matches!(ended, TxnResult::Refused(_)) {
+            return Err(ended);
+        }
+        predictions.borrow_mut().forget(&calls);
+        mode.may_guess = false;
+    }
+}
+
+struct BatchDriver<'a> {
+    local: &'a WorkerState,
+    job: Job,
+    /// The event sender, which is passed to the Coordinator with the first lock request. A job
+    /// without keys needs no transaction.
+    event_sender: Option<mpsc::UnboundedSender<TxnEvent>>,
+    events: mpsc::UnboundedReceiver<TxnEvent>,
+    attempt: Option<TxnId>,
+    /// The index of the furthest call that has run, and its total time over all runs.
+    spent: (usize, Duration),
+    /// The total time of all runs of all calls.
+    spent_by_all: Duration,
+}
+
+impl BatchDriver<'_> {
+    async fn drive(&mut self, first: BTreeMap<PartitionId, TxnPart>) -> Result<(), TxnResult> {
+        let mut needs = if first.is_empty() { self.run_here() } else { JobStep::Keys(first) };
+        loop {
+            let is_unfinished =
+                matches!(needs, JobStep::Keys(_) | JobStep::Yield | JobStep::MoreTime);
+            if is_unfinished && self.job.may_split() && self.spent_by_all >= BATCH_TIME_MAX {
+                needs = JobStep::Abort(Refusal::Busy);
+            }
+            let news = match needs {
+                JobStep::Commit(_) if self.attempt.is_none() => return Ok(()),
+                JobStep::Abort(refusal) if self.attempt.is_none() => {
+                    return Err(TxnResult::Refused(refusal));
+                }
+                JobStep::Commit(writes) => {
+                    let commit = self.job.seal(writes, (self.local.setup.clock)().mono);
+                    self.request_step(commit).await
+                }
+                JobStep::Abort(refusal) => self.request_step(NextStep::Abort(refusal)).await,
+                JobStep::Refresh => self.request_step(NextStep::Refresh).await,
+                JobStep::Keys(shares) => self.lock(shares).await,
+                JobStep::Yield => {
+                    tokio::task::yield_now().await;
+                    needs = self.run_here();
+                    continue;
+                }
+                JobStep::MoreTime => match self.run_on_runner().await {
+                    Ok(next) => {
+                        needs = next;
+                        continue;
+                    }
+                    Err(news) => news,
+                },
+            };
+            match news {
+                Some(TxnEvent::Locked(attempt, shown)) => {
+                    self.attempt = Some(attempt);
+                    self.job.on_locked(attempt, shown);
+                    needs = self.run_here();
+                }
+                Some(TxnEvent::Ended(TxnResult::Done(_))) => return Ok(()),
+                Some(TxnEvent::Ended(ended)) => return Err(ended),
+                None => return Err(STOPPING),
+            }
+        }
+    }
+
+    async fn lock(&mut self, shares: BTreeMap<PartitionId, TxnPart>) -> Option<TxnEvent> {
+        let Some(events) = self.event_sender.take() else {
+            return self.request_step(NextStep::Extend(shares)).await;
+        };
+        self.local.counters.borrow_mut().transactions += 1;
+        let (shares, fails_fast) = (shares.into_iter().collect(), self.job.fails_fast());
+        self.local.router.coordinator.do_send(BeginInteractive { shares, fails_fast, events });
+        self.events.recv().await
+    }
+
+    async fn request_step(&mut self, step: NextStep) -> Option<TxnEvent> {
+        self.send_step(step);
+        self.events.recv().await
+    }
+
+    fn send_step(&self, step: NextStep) {
+        if let Some(attempt) = self.attempt {
+            self.local.router.coordinator.do_send(Proceed(attempt, step));
+        }
+    }
+
+    fn run_here(&mut self) -> JobStep {
+        let begun = Instant::now();
+        let mut evaluator = self.local.scripts.evaluator.borrow_mut();
+        let needs = self.job.run(&mut evaluator, &mut self.local.time_slice(begun), None);
+        self.spend(begun, needs)
+    }
+
+    /// Adds the time since `begun` to the current call, and stops the call if it has reached its
+    /// time limit.
+    fn spend(&mut self, begun: Instant, needs: JobStep) -> JobStep {
+        let (place, max) = (self.job.next_index(), self.local.setup.limits.script_time);
+        self.spent_by_all += begun.elapsed();
+        self.spent = match self.spent {
+            _ if matches!(needs, JobStep::Refresh) => (0, Duration::ZERO),
+            (furthest, _) if place > furthest => (place, Duration::ZERO),
+            (furthest, spent) => (furthest, spent + begun.elapsed()),
+        };
+        // After a restart, do not charge the accumulated time to an earlier, short call that is
+        // being rerun.
+        let is_rerun = place < self.spent.0 && !matches!(needs, JobStep::MoreTime);
+        if self.spent.1 < max || self.job.next_call().is_none() || is_rerun {
+            return needs;
+        }
+        self.spent.1 = Duration::ZERO;
+        let ms = max.as_millis();
+        self.job.stop(format!(
+            "ERR the script has run for {ms} ms (limits.script_time): it had no effect"
+        ));
+        if matches!(needs, JobStep::MoreTime) { JobStep::Yield } else { needs }
+    }
+
+    /// Locks and reads the keys that a Runner is waiting for.
+    ///
+    /// # Errors
+    /// The transaction's next event, if it is not the keys or arrives too late. The run is then
+    /// abandoned.
+    async fn fetch(
+        &mut self,
+        shares: BTreeMap<PartitionId, TxnPart>,
+        tell: SyncSender<Vec<LockedRead>>,
+    ) -> Result<(), Option<TxnEvent>> {
+        match timeout(FETCH_MAX, self.request_step(NextStep::Extend(shares))).await {
+            Ok(Some(TxnEvent::Locked(attempt, shown))) if Some(attempt) == self.attempt => {
+                // Update this copy of the job too. The Runner's copy is lost if the run is
+                // abandoned.
+                self.job.on_locked(attempt, shown.clone());
+                let _ = tell.send(shown);
+                Ok(())
+            }
+            Ok(news) => Err(news),
+            Err(_) => {
+                drop(tell);
+                Err(self.events.recv().await)
+            }
+        }
+    }
+
+    /// Runs the next call on a Runner.
+    ///
+    /// # Errors
+    /// A transaction event that arrived before the run finished. The run is then abandoned.
+    async fn run_on_runner(&mut self) -> Result<JobStep, Option<TxnEvent>> {
+        let (local, asked) = (self.local, Instant::now());
+        let script_time = local.setup.limits.script_time;
+        // Every script that runs now ends within `script_time`.
+        let wait_max = if self.job.may_split() { SPLIT_AFTER } else { script_time + QUEUE_GRACE };
+        let runner = tokio::select! {
+            biased;
+            events = self.events.recv() => return Err(events),
+            runner = timeout(wait_max, local.setup.runners.reserve(self.spent.1)) => runner,
+        };
+        let Ok(Some(runner)) = runner else { return Ok(JobStep::Abort(Refusal::Busy)) };
+        let (events, mut told) = mpsc::unbounded_channel();
+        let left = script_time.saturating_sub(self.spent.1);
+        let thresholds = local.stats().settings.collections();
+        runner.run(RunLong { job: Box::new(self.job.clone()), left, thresholds, events });
+        let (since, mut is_busy) = (Instant::now(), false);
+        let mut looks = interval(CHECK_INTERVAL);
+        loop {
+            tokio::select! {
+                biased;
+                events = self.events.recv() => {
+                    self.spend(since, JobStep::Yield);
+                    return Err(events);
+                }
+                _ = looks.tick(), if !is_busy => {
+                    let threshold = local.busy_threshold();
+                    is_busy = since.elapsed() >= threshold && told.is_empty();
+                    if self.job.may_split() && (is_busy || asked.elapsed() >= SPLIT_AFTER) {
+                        return Ok(JobStep::Abort(Refusal::Busy));
+                    } else if is_busy {
+                        let ms = threshold.as_millis();
+                        log::warn!(target: "script", "a script has run for {ms} ms, its keys answer BUSY");
+                        self.send_step(NextStep::Busy);
+                    }
+                }
+                said = told.recv() => match said {
+                    Some(RunnerEvent::NodeCommand(spec, words, resp3, tell)) => {
+                        let mut reply = Vec::new();
+                        local.answer_script(spec, words.argv(), &mut Reply::new(&mut reply, resp3));
+                        let _ = tell.send(reply);
+                    }
+                    Some(RunnerEvent::NeedsKeys(shares, tell)) => {
+                        self.fetch(shares, tell).await.inspect_err(|_| drop(self.spend(since, JobStep::Yield)))?;
+                    }
+                    Some(RunnerEvent::Ended(job, needs)) => {
+                        self.job = *job;
+                        return Ok(self.spend(since, needs));
+                    }
+                    None => return Ok(JobStep::Abort(Refusal::Stopping)),
+                },
+            }
+        }
+    }
+}

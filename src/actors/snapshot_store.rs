@@ -1,0 +1,314 @@
+//! The snapshot store: the actor that writes a node's snapshots, on its own thread.
+//!
+//! It writes one partition's snapshot at a time, and streams snapshots to replicas that are too far
+//! behind ([`transfer`]). No actor blocks on it: a Bucket produces pieces as fast as they are
+//! written and keeps serving in between.
+//!
+//! Snapshots still compete for the CPU and delay the log's syncs on the same disk. The store
+//! therefore pauses after each piece, for longer than the piece took ([`SnapshotThrottle`]), and so slows down
+//! on a busy disk or machine. It does not pause while the log is too long.
+
+mod transfer;
+
+use super::interval::run_interval;
+use crate::actors::bucket::{self, Bucket};
+use crate::actors::failpoint::{Failpoint, Point};
+use crate::actors::router::Router;
+use crate::actors::wal_writer::Stop;
+use actix::{Actor, AsyncContext, Context, Handler, Message};
+use quorate_base::error::{Error, Result};
+use quorate_base::ids::PartitionId;
+use quorate_commands::Redis;
+use quorate_partition::snapshots::{FromSnapshotStore, ToSnapshotStore};
+use quorate_store::tables::KeyHasher;
+use quorate_sys::memory;
+use quorate_wal::log::remove_dropped;
+use quorate_wal::snapshot::CHUNK_BYTES_MAX;
+use quorate_wal::{RealDisk, SnapshotWriter, Snapshots};
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+pub use transfer::TransferReceived;
+use transfer::Transfers;
+
+/// The actor that writes, sends and receives snapshots.
+pub struct SnapshotStore {
+    snapshots: Snapshots,
+    hasher: KeyHasher,
+    stop: Stop,
+    router: Option<Arc<Router>>,
+    /// The partitions waiting for a snapshot, in request order.
+    due: VecDeque<PartitionId>,
+    /// The snapshot being written.
+    active: Option<ActiveSnapshot>,
+    throttle: SnapshotThrottle,
+    transfers: Transfers,
+    failpoint: Failpoint,
+}
+
+/// Limits the share of CPU and disk time that snapshots use.
+#[derive(Debug)]
+struct SnapshotThrottle {
+    /// The end of the current pause.
+    paused_until: Instant,
+    /// Whether throttling is off because the log is too long.
+    is_urgent: bool,
+}
+
+impl SnapshotThrottle {
+    /// Extends the pause in proportion to the work done since `begun`. Returns the remaining pause.
+    fn pause(&mut self, begun: Instant) -> Duration {
+        let now = Instant::now();
+        self.paused_until = self.paused_until.max(now);
+        if !self.is_urgent {
+            self.paused_until += ((now - begun) * PAUSE_FACTOR).min(PAUSE_MAX);
+        }
+        self.paused_until - now
+    }
+}
+
+/// A snapshot that is being written.
+struct ActiveSnapshot {
+    partition: PartitionId,
+    begun: Instant,
+    /// `None` until the Bucket has started the snapshot, and after a write has failed.
+    writer: Option<SnapshotWriter>,
+    index: u64,
+}
+
+/// Provides the router at startup.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Wire(pub Arc<Router>);
+
+/// The result of a garbage collection of the WAL's oldest segment.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct SegmentsCollected {
+    /// A segment file that is no longer needed and must be deleted.
+    pub obsolete: Option<PathBuf>,
+    /// Whether the log exceeds its target size, which makes snapshots urgent.
+    pub is_long: bool,
+}
+
+/// A request from a local partition.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct SnapshotRequest(pub PartitionId, pub ToSnapshotStore);
+
+/// How often stalled transfers are checked.
+const TICK: Duration = Duration::from_secs(1);
+
+/// The length of a pause, as a multiple of the time spent working.
+const PAUSE_FACTOR: u32 = 3;
+
+/// The longest pause after a single piece of work.
+const PAUSE_MAX: Duration = Duration::from_millis(200);
+
+impl SnapshotStore {
+    /// Creates the actor for a snapshot directory.
+    pub fn new(
+        snapshots: Snapshots,
+        hasher: KeyHasher,
+        stop: Stop,
+        failpoint: Failpoint,
+    ) -> SnapshotStore {
+        SnapshotStore {
+            snapshots,
+            hasher,
+            stop,
+            router: None,
+            due: VecDeque::new(),
+            active: None,
+            throttle: SnapshotThrottle { paused_until: Instant::now(), is_urgent: false },
+            transfers: Transfers::default(),
+            failpoint,
+        }
+    }
+
+    fn notify(&self, partition: PartitionId, event: FromSnapshotStore<Redis>) {
+        let bucket = |router: &Arc<Router>| {
+            let placed = router.placed.get(partition.index()).copied().flatten()?;
+            router.buckets.get(placed).cloned()
+        };
+        if let Some(bucket) = self.router.as_ref().and_then(bucket) {
+            let bucket: actix::Addr<Bucket> = bucket;
+            bucket.do_send(bucket::SnapshotEvent(partition, event));
+        }
+    }
+
+    /// Starts the snapshot of the next waiting partition, unless one is in progress.
+    fn start_next(&mut self) {
+        if self.active.is_some() {
+            return;
+        }
+        // Skip replicas that an incoming snapshot is about to replace.
+        let ready = |partition: &PartitionId| !self.transfers.receives(*partition);
+        let Some(place) = self.due.iter().position(ready) else { return };
+        let Some(partition) = self.due.remove(place) else { return };
+        self.active =
+            Some(ActiveSnapshot { partition, begun: Instant::now(), writer: None, index: 0 });
+        self.notify(partition, FromSnapshotStore::Begin);
+    }
+
+    fn begin(&mut self, partition: PartitionId, index: u64, meta: &[u8]) {
+        let Some(turn) = self.active.as_mut().filter(|turn| turn.partition == partition) else {
+            return;
+        };
+        turn.index = index;
+        match self.snapshots.create(partition, index, meta) {
+            Ok(writer) => turn.writer = Some(writer),
+            Err(error) => self.fail(partition, &error),
+        }
+    }
+
+    fn write(&mut self, partition: PartitionId, piece: &[u8], ctx: &mut Context<Self>) {
+        let begun = Instant::now();
+        let Some(turn) = self.active.as_mut().filter(|turn| turn.partition == partition) else {
+            return;
+        };
+        // Ignore pieces that were already in flight when a write failed.
+        let Some(writer) = &mut turn.writer else { return };
+        // There is almost always one chunk. Only a single huge item makes a piece longer than that.
+        let written = piece.chunks(CHUNK_BYTES_MAX).try_for_each(|chunk| writer.append(chunk));
+        match written {
+            Ok(()) => {
+                let rest = self.throttle.pause(begun);
+                ctx.run_later(rest, move |archive, _| {
+                    // If the snapshot was abandoned during the pause, this only lets the partition
+                    // send one extra piece ahead.
+                    archive.notify(partition, FromSnapshotStore::Written);
+                });
+            }
+            Err(error) => self.fail(partition, &error),
+        }
+    }
+
+    fn finish(&mut self, partition: PartitionId, ctx: &mut Context<Self>) {
+        let began = Instant::now();
+        if self.active.as_ref().is_none_or(|turn| turn.partition != partition) {
+            return;
+        }
+        let Some(ActiveSnapshot { writer: Some(writer), begun, index, .. }) = self.active.take()
+        else {
+            return self.start_next();
+        };
+        let named = writer.seal().and_then(|sealed| {
+            self.failpoint.pass(|| Some(Point::SnapshotWritten));
+            sealed.publish()
+        });
+        match named {
+            Ok(snapshot) => {
+                self.failpoint.pass(|| Some(Point::SnapshotNamed));
+                self.notify(partition, FromSnapshotStore::Durable { bytes: snapshot.bytes });
+                self.remove_older(partition, index);
+                let (bytes, ms) = (snapshot.bytes, begun.elapsed().as_millis());
+                log::info!(
+                    target: "archive",
+                    "snapshot of partition {partition} at entry {index}: {bytes} bytes in {ms} ms"
+                );
+            }
+            Err(error) => self.fail(partition, &error),
+        }
+        memory::release_free_memory();
+        ctx.run_later(self.throttle.pause(began), |archive, _| archive.start_next());
+    }
+
+    fn remove_older(&self, partition: PartitionId, index: u64) {
+        if let Err(error) = self.snapshots.remove_older(partition, index) {
+            // Removal is retried after the next snapshot.
+            log::warn!(target: "archive", "an old snapshot of partition {partition} stays: {error}");
+        }
+    }
+
+    /// Abandons the snapshot in progress. A full disk may recover; any other disk error stops the
+    /// node.
+    fn fail(&mut self, partition: PartitionId, error: &Error) {
+        self.stop_if_fatal(error);
+        log::warn!(target: "archive", "no snapshot of partition {partition}: {error}");
+        self.abandon(partition);
+        self.notify(partition, FromSnapshotStore::Failed);
+    }
+
+    /// Stops the node on any error except a full disk, because the disk can no longer be trusted.
+    fn stop_if_fatal(&self, error: &Error) {
+        if !matches!(error, Error::DiskFull(_)) {
+            (self.stop)(&error.to_string());
+        }
+    }
+
+    fn abandon(&mut self, partition: PartitionId) {
+        self.due.retain(|due| *due != partition);
+        if let Some(turn) = self.active.take_if(|turn| turn.partition == partition)
+            && let Some(Err(error)) = turn.writer.map(SnapshotWriter::abandon)
+        {
+            // The file is removed at the next start.
+            log::debug!(target: "archive", "an unfinished snapshot stays: {error}");
+        }
+        self.start_next();
+    }
+}
+
+impl Actor for SnapshotStore {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Context<Self>) {
+        run_interval(ctx, TICK, |archive, _| {
+            archive.check_transfers();
+            archive.start_next();
+        });
+    }
+}
+
+impl Handler<Wire> for SnapshotStore {
+    type Result = ();
+
+    fn handle(&mut self, Wire(router): Wire, _: &mut Context<Self>) {
+        self.router = Some(router);
+    }
+}
+
+impl Handler<SegmentsCollected> for SnapshotStore {
+    type Result = ();
+
+    fn handle(&mut self, collected: SegmentsCollected, _: &mut Context<Self>) {
+        let begun = Instant::now();
+        self.throttle.is_urgent = collected.is_long;
+        if let Some(left) = collected.obsolete {
+            // If this fails, the file is removed at the next start.
+            log_error("a dropped segment of the log stays", remove_dropped(&RealDisk, &left));
+            self.throttle.pause(begun);
+        }
+    }
+}
+
+impl Handler<SnapshotRequest> for SnapshotStore {
+    type Result = ();
+
+    fn handle(
+        &mut self,
+        SnapshotRequest(partition, order): SnapshotRequest,
+        ctx: &mut Context<Self>,
+    ) {
+        match order {
+            ToSnapshotStore::Due => {
+                if !self.due.contains(&partition) {
+                    self.due.push_back(partition);
+                }
+                self.start_next();
+            }
+            ToSnapshotStore::Begin { index, meta } => self.begin(partition, index, &meta),
+            ToSnapshotStore::Piece(piece) => self.write(partition, &piece, ctx),
+            ToSnapshotStore::End => self.finish(partition, ctx),
+            ToSnapshotStore::Abandon => self.abandon(partition),
+            ToSnapshotStore::Send(outgoing) => self.send(partition, outgoing),
+        }
+    }
+}
+
+/// Logs an error that needs no other handling, and converts the result to an `Option`.
+fn log_error<T>(what: &str, outcome: Result<T>) -> Option<T> {
+    outcome.inspect_err(|error| log::warn!(target: "archive", "{what}: {error}")).ok()
+}

@@ -1,0 +1,566 @@
+//! Streams a snapshot to a replica that is too far behind to catch up from the log.
+//!
+//! The receiver pulls: each request names the offset of the next piece. One piece per node is in
+//! flight at a time, at no more than [`RATE`]. Other packets on the link therefore wait for at most
+//! one piece, neither side buffers more than one, and a transfer resumes after a broken link.
+//! Messages may be lost, so the sender repeats an unanswered offer.
+//!
+//! ```text
+//!  sender    ── Offer ──▶          ── Piece ──▶          ── Piece ──▶
+//!  receiver               ◀── Want             ◀── Want               ◀── Ended
+//! ```
+//!
+//! A complete snapshot is verified, made durable under its final name and restored on this thread.
+//! The Bucket keeps serving, and only swaps in the restored replica. The previous snapshot is kept
+//! until then, because a snapshot that cannot be restored is deleted and a restart needs a usable
+//! one.
+
+use super::{SnapshotStore, log_error};
+use crate::actors::peer::SendPacket;
+use actix::{AsyncContext, Context, Handler, Message};
+use bytes::Bytes;
+use quorate_base::error::Error;
+use quorate_base::ids::{NodeId, PartitionId};
+use quorate_commands::Redis;
+use quorate_consensus::{OutgoingSnapshot, ReplicaId, SnapshotMeta};
+use quorate_partition::snapshot::Restorer;
+use quorate_partition::snapshots::{FromSnapshotStore, ReceivedSnapshot};
+use quorate_wal::{Snapshot, SnapshotReader, SnapshotReceiver};
+use quorate_wire::{Packet, Transfer};
+use serde_bytes::ByteBuf;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The size of one piece, in bytes.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// The maximum rate to one node, in bytes per second. A 1 GB partition takes about 15 seconds and
+/// leaves the link mostly idle.
+const RATE: u64 = 64 << 20;
+
+/// The time without a response after which an offer is repeated.
+const OFFER_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time without a response after which a transfer is abandoned. A node that returns later
+/// receives the snapshot that is current then.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
+
+/// The delay between a failed transfer and the next one.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// A node's outgoing and incoming snapshot transfers.
+#[derive(Default)]
+pub(super) struct Transfers {
+    /// The queue for each receiving node. Only the first transfer of a queue is in progress.
+    sending: BTreeMap<NodeId, VecDeque<Sending>>,
+    receiving: BTreeMap<PartitionId, Receiving>,
+}
+
+struct Sending {
+    to: ReplicaId,
+    snapshot: Snapshot,
+    message: Bytes,
+    reader: SnapshotReader,
+    last_activity: Instant,
+    offered: Instant,
+    /// The earliest time at which the next piece may be sent.
+    next_piece_at: Instant,
+}
+
+struct Receiving {
+    from: NodeId,
+    index: u64,
+    bytes: u64,
+    message: Bytes,
+    last_activity: Instant,
+    stage: Stage,
+}
+
+enum Stage {
+    Downloading(SnapshotReceiver),
+    /// The file is complete and is being loaded into memory.
+    Restoring {
+        reader: SnapshotReader,
+        meta: SnapshotMeta,
+        restorer: Box<Restorer<Redis>>,
+    },
+}
+
+/// A transfer message from another node.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct TransferReceived(pub NodeId, pub Transfer);
+
+/// Sends the next piece to a node, once the rate limit allows it.
+#[derive(Message)]
+#[rtype(result = "()")]
+struct SendPiece {
+    to: NodeId,
+    partition: PartitionId,
+    index: u64,
+    offset: u64,
+}
+
+/// Restores the next chunk of a partition's received snapshot.
+#[derive(Message)]
+#[rtype(result = "()")]
+struct Restore(PartitionId);
+
+impl Transfers {
+    /// Returns whether an incoming snapshot is about to replace the partition's replica.
+    pub(super) fn receives(&self, partition: PartitionId) -> bool {
+        self.receiving.contains_key(&partition)
+    }
+
+    /// Returns the transfer in progress to node `to`, if it matches the partition and index.
+    fn in_progress(
+        &mut self,
+        to: NodeId,
+        partition: PartitionId,
+        index: u64,
+    ) -> Option<&mut Sending> {
+        let sending = self.sending.get_mut(&to)?.front_mut()?;
+        let it = (sending.snapshot.partition, sending.snapshot.index);
+        (it == (partition, index)).then_some(sending)
+    }
+}
+
+impl Sending {
+    fn offer(&mut self) -> Transfer {
+        self.offered = Instant::now();
+        let Snapshot { partition, index, bytes } = self.snapshot;
+        Transfer::Offer { partition, index, bytes, message: ByteBuf::from(self.message.to_vec()) }
+    }
+}
+
+impl SnapshotStore {
+    fn send_transfer(&self, to: NodeId, transfer: Transfer) {
+        if let Some(peer) = self.router.as_ref().and_then(|router| router.peers.get(&to)) {
+            peer.do_send(SendPacket(Packet::Transfer(transfer)));
+        }
+    }
+
+    /// Queues a snapshot for a follower, replacing any queued transfer of the same partition to
+    /// that node.
+    pub(super) fn send(&mut self, partition: PartitionId, outgoing: OutgoingSnapshot) {
+        let OutgoingSnapshot { to, index, message, .. } = outgoing;
+        let latest = self.snapshots.latest(partition);
+        let latest = latest.map(|latest| latest.filter(|snapshot| snapshot.index == index));
+        let opened = match latest {
+            Ok(Some(snapshot)) => self.snapshots.read(&snapshot).map(|read| Some((snapshot, read))),
+            Ok(None) => Ok(None),
+            Err(error) => Err(error),
+        };
+        let (snapshot, reader) = match opened {
+            Ok(Some(opened)) => opened,
+            outcome => {
+                log_error("a snapshot cannot be sent", outcome);
+                self.due.push_back(partition);
+                return self.notify(partition, FromSnapshotStore::Sent { to, arrived: false });
+            }
+        };
+        let now = Instant::now();
+        let sending = Sending {
+            to,
+            snapshot,
+            message,
+            reader,
+            last_activity: now,
+            offered: now,
+            next_piece_at: now,
+        };
+        let queue = self.transfers.sending.entry(to.node()).or_default();
+        queue.retain(|other| other.snapshot.partition != partition);
+        queue.push_back(sending);
+        let bytes = snapshot.bytes;
+        log::info!(
+            target: "archive",
+            "node {} needs partition {partition} by snapshot: entry {index}, {bytes} bytes",
+            to.node()
+        );
+        self.offer_next(to.node());
+    }
+
+    fn offer_next(&mut self, to: NodeId) {
+        let front = self.transfers.sending.get_mut(&to).and_then(VecDeque::front_mut);
+        if let Some(sending) = front {
+            let offer = sending.offer();
+            self.send_transfer(to, offer);
+        }
+    }
+
+    /// Finishes an outgoing transfer, successful or not, and starts the next one.
+    fn ended(&mut self, to: NodeId, partition: PartitionId, index: u64, arrived: bool) {
+        if self.transfers.in_progress(to, partition, index).is_none() {
+            return;
+        }
+        let queue = self.transfers.sending.get_mut(&to);
+        let Some(sending) = queue.and_then(VecDeque::pop_front) else { return };
+        if !arrived && let Err(error) = sending.reader.verify() {
+            // The file is corrupt. Take a new snapshot, so that neither a transfer nor a restart
+            // uses this one.
+            log::error!(target: "archive", "partition {partition} is copied anew: {error}");
+            self.due.push_back(partition);
+        }
+        let verdict = if arrived { "has" } else { "does not take" };
+        log::info!(target: "archive", "node {to} {verdict} the snapshot of partition {partition}");
+        self.notify(partition, FromSnapshotStore::Sent { to: sending.to, arrived });
+        self.offer_next(to);
+    }
+
+    pub(super) fn check_transfers(&mut self) {
+        let mut offers = Vec::new();
+        let mut given_up = Vec::new();
+        for (to, queue) in &mut self.transfers.sending {
+            let Some(sending) = queue.front_mut() else { continue };
+            if sending.last_activity.elapsed() > GIVE_UP_AFTER {
+                given_up.push((*to, sending.snapshot));
+            } else if sending.last_activity.elapsed() > OFFER_INTERVAL
+                && sending.offered.elapsed() > OFFER_INTERVAL
+            {
+                offers.push((*to, sending.offer()));
+            }
+        }
+        offers.into_iter().for_each(|(to, offer)| self.send_transfer(to, offer));
+        for (to, Snapshot { partition, index, .. }) in given_up {
+            self.ended(to, partition, index, false);
+        }
+        let gone = |_: &PartitionId, receiving: &mut Receiving| {
+            let coming = matches!(receiving.stage, Stage::Downloading(_));
+            coming && receiving.last_activity.elapsed() > 2 * GIVE_UP_AFTER
+        };
+        let gone: Vec<Receiving> =
+            self.transfers.receiving.extract_if(.., gone).map(|(_, gone)| gone).collect();
+        gone.into_iter().for_each(drop_file);
+    }
+
+    fn on_offer(
+        &mut self,
+        from: NodeId,
+        snapshot: Snapshot,
+        message: Bytes,
+        ctx: &mut Context<Self>,
+    ) {
+        let Snapshot { partition, index, bytes } = snapshot;
+        let placed = |router: &std::sync::Arc<crate::actors::router::Router>| {
+            router.placed.get(partition.index()).copied().flatten().is_some()
+        };
+        if !self.router.as_ref().is_some_and(placed) {
+            return self.send_transfer(from, Transfer::Ended { partition, index, arrived: false });
+        }
+        if self.active.as_ref().is_some_and(|turn| turn.partition == partition) {
+            // The sender will repeat the offer.
+            return;
+        }
+        if let Some(receiving) = self.transfers.receiving.get_mut(&partition) {
+            if (receiving.from, receiving.index, receiving.bytes) == (from, index, bytes) {
+                receiving.message = message;
+                receiving.last_activity = Instant::now();
+                let offset = match &receiving.stage {
+                    Stage::Downloading(file) => file.offset(),
+                    Stage::Restoring { .. } => bytes,
+                };
+                return self.send_transfer(from, Transfer::Want { partition, index, offset });
+            }
+            let quiet = receiving.last_activity.elapsed() > 5 * OFFER_INTERVAL;
+            let restores = matches!(receiving.stage, Stage::Restoring { .. });
+            if restores || index <= receiving.index && !quiet {
+                return;
+            }
+        }
+        if let Some(older) = self.transfers.receiving.remove(&partition) {
+            drop_file(older);
+        }
+        let mut receiving = |stage| {
+            let last_activity = Instant::now();
+            let receiving =
+                Receiving { from, index, bytes, message: message.clone(), last_activity, stage };
+            self.transfers.receiving.insert(partition, receiving);
+        };
+        // The snapshot may have been received already, and only the acknowledgement was lost.
+        if let Ok(Some(here)) = self.snapshots.latest(partition)
+            && here == snapshot
+        {
+            match self
+                .snapshots
+                .read(&here)
+                .and_then(|reader| restoring(reader, partition, self.hasher))
+            {
+                Ok(stage) => {
+                    receiving(stage);
+                    ctx.notify(Restore(partition));
+                }
+                Err(error) => self.reject_unrestorable(from, snapshot, &error),
+            }
+            return;
+        }
+        match self.snapshots.receive(partition, index) {
+            Ok(file) => {
+                receiving(Stage::Downloading(file));
+                log::info!(
+                    target: "archive",
+                    "receiving partition {partition} at entry {index} from node {from}: {bytes} bytes"
+                );
+                self.send_transfer(from, Transfer::Want { partition, index, offset: 0 });
+            }
+            Err(error) => self.refuse(from, snapshot, &error),
+        }
+    }
+
+    /// Reports to the sender that a snapshot was rejected.
+    fn refuse(&mut self, from: NodeId, snapshot: Snapshot, error: &Error) {
+        let Snapshot { partition, index, .. } = snapshot;
+        log::warn!(target: "archive", "partition {partition} from node {from}: {error}");
+        if !matches!(error, Error::Corrupt(_)) {
+            self.stop_if_fatal(error);
+        }
+        self.send_transfer(from, Transfer::Ended { partition, index, arrived: false });
+        self.start_next();
+    }
+
+    fn on_piece(
+        &mut self,
+        from: NodeId,
+        (partition, index, offset): (PartitionId, u64, u64),
+        piece: &[u8],
+        ctx: &mut Context<Self>,
+    ) {
+        let Some(receiving) = self.transfers.receiving.get_mut(&partition) else { return };
+        if (receiving.from, receiving.index) != (from, index) {
+            return;
+        }
+        let Stage::Downloading(file) = &mut receiving.stage else { return };
+        let snapshot = Snapshot { partition, index, bytes: receiving.bytes };
+        let offset = match file.append(offset, piece) {
+            Ok(true) => file.offset(),
+            // A duplicate. The next piece was requested when the original arrived.
+            Ok(false) => return,
+            Err(error) => {
+                if let Some(receiving) = self.transfers.receiving.remove(&partition) {
+                    drop_file(receiving);
+                }
+                return self.refuse(from, snapshot, &error);
+            }
+        };
+        receiving.last_activity = Instant::now();
+        if offset < receiving.bytes {
+            return self.send_transfer(from, Transfer::Want { partition, index, offset });
+        }
+        let Some(whole) = self.transfers.receiving.remove(&partition) else { return };
+        let Receiving { message, bytes, last_activity, stage: Stage::Downloading(file), .. } =
+            whole
+        else {
+            return;
+        };
+        let here = match file.finish() {
+            Ok(here) => here,
+            Err(error) => return self.refuse(from, snapshot, &error),
+        };
+        let reader = self.snapshots.read(&here);
+        match reader.and_then(|reader| restoring(reader, partition, self.hasher)) {
+            Ok(stage) => {
+                let receiving = Receiving { from, index, bytes, message, last_activity, stage };
+                self.transfers.receiving.insert(partition, receiving);
+                ctx.notify(Restore(partition));
+            }
+            Err(error) => self.reject_unrestorable(from, snapshot, &error),
+        }
+    }
+
+    /// Restores one more chunk. Returns true when none is left.
+    fn restore_some(&mut self, partition: PartitionId) -> Option<Result<bool, Error>> {
+        let receiving = self.transfers.receiving.get_mut(&partition)?;
+        let Stage::Restoring { reader, restorer, .. } = &mut receiving.stage else { return None };
+        receiving.last_activity = Instant::now();
+        Some(match reader.next_chunk() {
+            Ok(None) => Ok(true),
+            Ok(Some(chunk)) => {
+                let taken = restorer.push(&chunk);
+                taken.map(|()| false).map_err(|damaged| reader.damaged(&damaged.to_string()))
+            }
+            Err(error) => Err(error),
+        })
+    }
+
+    fn restored(&mut self, partition: PartitionId) {
+        let Some(receiving) = self.transfers.receiving.remove(&partition) else { return };
+        let Receiving { from, index, bytes, message, stage, .. } = receiving;
+        let Stage::Restoring { reader, meta, restorer } = stage else { return };
+        match restorer.finish().map_err(|damaged| reader.damaged(&damaged.to_string())) {
+            Ok(replica) => {
+                self.remove_older(partition, index);
+                let arrived = ReceivedSnapshot { meta, replica, message, bytes };
+                self.notify(partition, FromSnapshotStore::ReceivedSnapshot(Box::new(arrived)));
+                self.send_transfer(from, Transfer::Ended { partition, index, arrived: true });
+                self.start_next();
+            }
+            Err(error) => {
+                self.reject_unrestorable(from, Snapshot { partition, index, bytes }, &error)
+            }
+        }
+    }
+
+    /// Rejects a complete snapshot that cannot be restored. Deletes it if it is corrupt, so that a
+    /// restart does not load it.
+    fn reject_unrestorable(&mut self, from: NodeId, snapshot: Snapshot, error: &Error) {
+        self.transfers.receiving.remove(&snapshot.partition);
+        if matches!(error, Error::Corrupt(_))
+            && let Err(error) = self.snapshots.remove(&snapshot)
+        {
+            self.stop_if_fatal(&error);
+        }
+        self.refuse(from, snapshot, error);
+    }
+}
+
+fn restoring(
+    reader: SnapshotReader,
+    partition: PartitionId,
+    hasher: quorate_store::tables::KeyHasher,
+) -> Result<Stage, Error> {
+    let meta = SnapshotMeta::from_bytes(reader.meta());
+    let meta = meta.ok_or_else(|| reader.damaged("what it says about itself makes no sense"))?;
+    let restorer = Box::new(Restorer::new(partition, hasher, reader.snapshot().bytes));
+    Ok(Stage::Restoring { reader, meta, restorer })
+}
+
+fn drop_file(receiving: Receiving) {
+    if let Stage::Downloading(file) = receiving.stage {
+        // If this fails, the file is removed at the next start.
+        log_error("an unfinished snapshot stays", file.abandon());
+    }
+}
+
+impl Handler<TransferReceived> for SnapshotStore {
+    type Result = ();
+
+    fn handle(
+        &mut self,
+        TransferReceived(from, transfer): TransferReceived,
+        ctx: &mut Context<Self>,
+    ) {
+        match transfer {
+            Transfer::Offer { partition, index, bytes, message } => {
+                let snapshot = Snapshot { partition, index, bytes };
+                self.on_offer(from, snapshot, message.into_vec().into(), ctx);
+            }
+            Transfer::Want { partition, index, offset } => {
+                let Some(sending) = self.transfers.in_progress(from, partition, index) else {
+                    return;
+                };
+                let now = Instant::now();
+                sending.last_activity = now;
+                if offset < sending.snapshot.bytes {
+                    let wait = sending.next_piece_at.saturating_duration_since(now);
+                    let release = SendPiece { to: from, partition, index, offset };
+                    match wait.is_zero() {
+                        true => ctx.notify(release),
+                        false => drop(ctx.notify_later(release, wait)),
+                    }
+                }
+            }
+            Transfer::Piece { partition, index, offset, bytes } => {
+                self.on_piece(from, (partition, index, offset), &bytes, ctx);
+            }
+            Transfer::Ended { partition, index, arrived: true } => {
+                self.ended(from, partition, index, true);
+            }
+            Transfer::Ended { partition, index, arrived: false } => {
+                ctx.run_later(RETRY_AFTER, move |archive, _| {
+                    archive.ended(from, partition, index, false);
+                });
+            }
+        }
+    }
+}
+
+impl Handler<SendPiece> for SnapshotStore {
+    type Result = ();
+
+    fn handle(&mut self, release: SendPiece, _: &mut Context<Self>) {
+        let SendPiece { to, partition, index, offset } = release;
+        let Some(sending) = self.transfers.in_progress(to, partition, index) else { return };
+        match sending.reader.read_at(offset, PIECE_BYTES) {
+            Ok(piece) => {
+                let pause = Duration::from_micros(piece.len() as u64 * 1_000_000 / RATE);
+                sending.next_piece_at = Instant::now() + pause;
+                let bytes = ByteBuf::from(piece);
+                self.send_transfer(to, Transfer::Piece { partition, index, offset, bytes });
+            }
+            Err(error) => {
+                log::error!(target: "archive", "a snapshot cannot be sent: {error}");
+                self.ended(to, partition, index, false);
+            }
+        }
+    }
+}
+
+impl Handler<Restore> for SnapshotStore {
+    type Result = ();
+
+    fn handle(&mut self, Restore(partition): Restore, ctx: &mut Context<Self>) {
+        match self.restore_some(partition) {
+            None => {}
+            Some(Ok(false)) => ctx.notify(Restore(partition)),
+            Some(Ok(true)) => self.restored(partition),
+            Some(Err(error)) => {
+                let Some(receiving) = self.transfers.receiving.get(&partition) else { return };
+                let Receiving { from, index, bytes, .. } = *receiving;
+                self.reject_unrestorable(from, Snapshot { partition, index, bytes }, &error);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::actors::failpoint::Failpoint;
+    use quorate_consensus::Members;
+    use quorate_store::tables::KeyHasher;
+    use quorate_wal::{RealDisk, Snapshots};
+
+    const P: PartitionId = PartitionId(1);
+
+    fn snapshot(at: &std::path::Path, index: u64, meta: &[u8]) -> (Snapshots, Vec<u8>) {
+        let snapshots = Snapshots::open(RealDisk, at).expect("a folder");
+        let mut writer = snapshots.create(P, index, meta).expect("a file");
+        writer.append(b"no piece of a replica").expect("written");
+        let made = writer.finish().expect("a snapshot");
+        let reader = snapshots.read(&made).expect("readable");
+        let bytes = reader.read_at(0, made.bytes as usize).expect("all of it");
+        (snapshots, bytes)
+    }
+
+    /// A received snapshot that cannot be restored leaves the previous snapshot in place.
+    #[test]
+    fn unrestorable_snapshot_does_not_replace_previous() {
+        let meta = SnapshotMeta { index: 9, term: 1, members: Members::default() };
+        for meta in [meta.to_bytes(), b"no meta".to_vec()] {
+            let [here, there] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+            let (snapshots, _) = snapshot(here.path(), 5, &meta);
+            let (_, bytes) = snapshot(there.path(), 9, &meta);
+            let hasher = KeyHasher::new(1);
+            let stop = |why: &str| panic!("{why}");
+            let mut archive = SnapshotStore::new(snapshots, hasher, stop, Failpoint::default());
+            let receiving = Receiving {
+                from: NodeId(2),
+                index: 9,
+                bytes: bytes.len() as u64,
+                message: Bytes::new(),
+                last_activity: Instant::now(),
+                stage: Stage::Downloading(archive.snapshots.receive(P, 9).expect("a file")),
+            };
+            archive.transfers.receiving.insert(P, receiving);
+            let mut ctx = Context::new();
+            archive.on_piece(NodeId(2), (P, 9, 0), &bytes, &mut ctx);
+            while archive.transfers.receives(P) {
+                archive.handle(Restore(P), &mut ctx);
+            }
+            let left = archive.snapshots.all().expect("listed");
+            let left: Vec<u64> = left.into_iter().map(|snapshot| snapshot.index).collect();
+            assert_eq!(left, [5]);
+        }
+    }
+}

@@ -1,0 +1,771 @@
+//! The WAL writer: the actor that writes a node's log, on its own thread.
+//!
+//! Buckets send it the records that their raft groups must persist. Records accumulate in the
+//! mailbox during a sync. When the mailbox is drained, they are persisted with one write and one
+//! sync (group commit), and each Bucket is notified. Records of tables with `durability: interval`
+//! are acknowledged after the write, and synced within a second.
+//!
+//! Between writes, the actor reads back entries for followers that need entries no longer in
+//! memory.
+//!
+//! A failed write or sync stops the node. Neither the affected records nor any later ones are
+//! acknowledged.
+
+use super::interval::run_interval;
+use crate::actors::bucket::Bucket;
+use crate::actors::failpoint::{Failpoint, Point};
+use crate::actors::snapshot_store::{self, SnapshotStore};
+use crate::metrics::LogCounts;
+use actix::fut::ActorFuture;
+use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult};
+use bytes::Bytes;
+use quorate_base::error::{Error, Result};
+use quorate_base::ids::{Incarnation, LastSeen, NodeId, PartitionId};
+use quorate_cluster::watchdog::LARGE_WRITE_BYTES;
+use quorate_config::Durability;
+use quorate_consensus::{Fetch, Persist};
+use quorate_partition::record::must_sync;
+use quorate_sys::memory::{self, IdleDetector};
+use quorate_wal::log::Collected;
+use quorate_wal::{Directory, Records, SegmentLog};
+use smallvec::SmallVec;
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The interval of background syncs. `durability: interval` promises a sync within one second.
+const SYNC_EVERY: Duration = Duration::from_millis(900);
+
+/// How often old segments are garbage collected. Collection also runs when a new segment starts. A
+/// log without appends for this long counts as idle.
+const COLLECT_EVERY: Duration = Duration::from_secs(2);
+
+/// The delay between dropping two segments. A snapshot can free many at once, and each drop blocks
+/// writes for one or two syncs.
+const DROP_EVERY: Duration = Duration::from_millis(50);
+
+/// The minimum time for reads between two writes. If the preceding write took longer, reads get as
+/// much time as it took.
+const READ_FOR: Duration = Duration::from_millis(1);
+
+/// How long one fetch may delay writes. The next constant is the number of entries read between
+/// clock checks.
+const FETCH_FOR: Duration = Duration::from_millis(10);
+const READ_ENTRIES: u64 = 16;
+
+/// The mailbox capacity, in messages. Each Bucket has only a few in flight.
+const MAILBOX: usize = 1 << 16;
+
+/// The target size, in bytes, of one group commit and of one message from a Bucket. A single large
+/// entry may exceed it.
+const RECORDS_BYTES_MAX: usize = 32 << 20;
+
+/// The maximum number of spare record buffers per Bucket. The Bucket fills these while another is
+/// being written.
+const SPARES_MAX: usize = 4;
+
+/// A function that stops the node with the given reason.
+pub type Stop = fn(&str);
+
+/// The actor that owns the WAL and the data directory.
+pub struct WalWriter {
+    log: SegmentLog,
+    directory: Directory,
+    buckets: Vec<Addr<Bucket>>,
+    archive: Option<Addr<SnapshotStore>>,
+    records: Records,
+    /// The pending acknowledgements of each Bucket.
+    waiting: Vec<PendingAcks>,
+    /// Whether a Bucket is waiting for the next sync.
+    urgent: bool,
+    /// The queued reads. A leader has at most one fetch per follower outstanding.
+    reads: VecDeque<Read>,
+    /// Whether the data directory records a clean shutdown. Nothing may be written after that.
+    finished: bool,
+    /// The time of the last append.
+    appended: Instant,
+    /// The active segment at the last garbage collection.
+    collected_in: u32,
+    counts: Arc<LogCounts>,
+    idle: IdleDetector,
+    epoch: Instant,
+    stop: Stop,
+    failpoint: Failpoint,
+}
+
+/// One Bucket's pending acknowledgements, as (partition, persist number) in order. `written` is due
+/// after the next write, and `synced` after the next sync.
+#[derive(Clone, Debug, Default)]
+struct PendingAcks {
+    /// Empty buffers to return to the Bucket. If one thread allocated them and the other freed
+    /// them, the kernel would have to zero their pages repeatedly.
+    spares: Vec<Records>,
+    written: Vec<(PartitionId, u64)>,
+    synced: Vec<(PartitionId, u64)>,
+}
+
+impl PendingAcks {
+    fn is_empty(&self) -> bool {
+        self.written.is_empty() && self.synced.is_empty()
+    }
+
+    fn add(&mut self, partition: PartitionId, number: u64, sync: bool) {
+        // Acknowledgements are cumulative. Once a partition waits for the sync, its later numbers
+        // must wait too.
+        let waits = |(other, _): &(PartitionId, u64)| *other == partition;
+        match sync || self.synced.iter().any(waits) {
+            true => self.synced.push((partition, number)),
+            false => self.written.push((partition, number)),
+        }
+    }
+}
+
+/// Appends records to the WAL.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Append {
+    /// The index of the sending Bucket.
+    bucket: usize,
+    records: Records,
+    /// For each partition: the highest persist number, and whether its acknowledgement requires a
+    /// sync.
+    numbers: Vec<(PartitionId, u64, bool)>,
+    /// Whether any of the records requires a sync.
+    sync: bool,
+}
+
+/// An acknowledgement that the partitions' records are persisted up to the given numbers.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Persisted {
+    /// The partitions and their persist numbers.
+    pub numbers: Vec<(PartitionId, u64)>,
+    /// Empty buffers for reuse.
+    pub spares: Vec<Records>,
+}
+
+/// Reads log entries back for a follower.
+#[derive(Message)]
+#[rtype(result = "()")]
+struct Read {
+    /// The index of the requesting Bucket.
+    bucket: usize,
+    partition: PartitionId,
+    fetch: Fetch,
+}
+
+/// The entries read for a fetch.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Fetched {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The original request.
+    pub fetch: Fetch,
+    /// The index and payload of each entry. Empty if the first entry is no longer available.
+    pub entries: Vec<(u64, Bytes)>,
+}
+
+/// A notification of a partition's new snapshot and its size in bytes.
+#[derive(Message)]
+#[rtype(result = "()")]
+struct SnapshotMade(PartitionId, u64);
+
+/// Requests snapshots of the partitions that pin the oldest segment of a log that is too long.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Pinned(pub Vec<PartitionId>);
+
+/// Provides the addresses of the Buckets and the snapshot store at startup.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Wire(pub Vec<Addr<Bucket>>, pub Option<Addr<SnapshotStore>>);
+
+/// Records durably that the node is ready for cluster formation. Returns false if that failed and
+/// the node must stop.
+#[derive(Message)]
+#[rtype(result = "bool")]
+pub struct Ready;
+
+/// Records durably that the cluster is formed, so that later starts need only a majority. The node
+/// must not acknowledge any write before the reply, or a restart would treat it as a new node.
+/// Returns false if the write failed and the node must stop.
+#[derive(Message)]
+#[rtype(result = "bool")]
+pub struct Formed;
+
+/// Starts a new generation of all replicas, because the cluster is formed and this node has lost
+/// its data. Returns the generation, or `None` if the node must stop.
+#[derive(Message)]
+#[rtype(result = "Option<u32>")]
+pub struct ResetReplicas {
+    /// The wall-clock time, in seconds since the Unix epoch.
+    pub second: u64,
+    /// The latest generation that other nodes have seen.
+    pub seen: u32,
+}
+
+/// Records another node's incarnation and generation. Log records that depend on them arrive in
+/// later messages.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Seen(pub NodeId, pub LastSeen);
+
+/// Handles a peer's report of a newer incarnation of this node. Returns the incarnation to use, or
+/// `None` if the node must stop.
+#[derive(Message)]
+#[rtype(result = "Option<Incarnation>")]
+pub struct RaiseIncarnation(pub NodeId, pub LastSeen);
+
+/// Persists the decisions on unverified replicas. Returns the new generations of the replaced ones,
+/// or `None` if the node must stop.
+#[derive(Message)]
+#[rtype(result = "Option<Vec<(PartitionId, u32)>>")]
+pub struct PersistDecisions {
+    /// The partitions whose replica rejoins under a new generation.
+    pub replaced: Vec<PartitionId>,
+    /// The partitions whose replica keeps its generation.
+    pub trusted: Vec<PartitionId>,
+    /// The wall-clock time, in seconds since the Unix epoch.
+    pub second: u64,
+}
+
+/// Flushes the log and records a clean shutdown.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Finish;
+
+impl WalWriter {
+    /// Creates the actor for an opened log and its data directory.
+    pub fn new(
+        log: SegmentLog,
+        directory: Directory,
+        counts: Arc<LogCounts>,
+        stop: Stop,
+        failpoint: Failpoint,
+    ) -> WalWriter {
+        let (buckets, waiting) = (Vec::new(), Vec::new());
+        let records = Records::default();
+        let (urgent, collected_in) = (false, log.newest());
+        WalWriter {
+            log,
+            directory,
+            buckets,
+            archive: None,
+            records,
+            waiting,
+            urgent,
+            reads: VecDeque::new(),
+            finished: false,
+            appended: Instant::now(),
+            collected_in,
+            counts,
+            idle: IdleDetector::default(),
+            epoch: Instant::now(),
+            stop,
+            failpoint,
+        }
+    }
+
+    /// Publishes the log's statistics to the shared counters.
+    fn publish_stats(&self) {
+        let usage = self.log.usage();
+        let LogCounts { segments, length, written, syncs, batches, bytes, copied, .. } =
+            &*self.counts;
+        segments.store(usage.segments as u64, Ordering::Relaxed);
+        length.store(usage.bytes, Ordering::Relaxed);
+        written.store(usage.written, Ordering::Relaxed);
+        syncs.store(usage.syncs, Ordering::Relaxed);
+        batches.store(usage.batches, Ordering::Relaxed);
+        bytes.store(usage.appended, Ordering::Relaxed);
+        copied.store(usage.copied, Ordering::Relaxed);
+    }
+
+    /// Writes all pending records, syncs if required, and acknowledges them to the Buckets.
+    fn flush(&mut self) {
+        if self.records.is_empty() && self.waiting.iter().all(PendingAcks::is_empty) {
+            return;
+        }
+        let bytes = self.records.bytes() as u64;
+        if bytes >= LARGE_WRITE_BYTES {
+            self.counts.large_write.fetch_max(bytes, Ordering::Relaxed);
+        }
+        if let Err(error) = self.log.write(&self.records).and_then(|()| self.note_segment()) {
+            return (self.stop)(&error.to_string());
+        }
+        self.records.clear();
+        self.acknowledge(|waiting| &mut waiting.written);
+        if std::mem::take(&mut self.urgent) {
+            self.failpoint.pass(|| Some(Point::LogWritten));
+            if let Err(error) = self.log.sync() {
+                return (self.stop)(&error.to_string());
+            }
+            self.failpoint.pass(|| Some(Point::LogSynced));
+        }
+        self.publish_stats();
+        self.acknowledge(|waiting| &mut waiting.synced);
+    }
+
+    /// Flushes, then serves fetches for about as long as the flush took, so that neither starves
+    /// the other.
+    fn flush_and_read(&mut self) {
+        let begun = Instant::now();
+        self.flush();
+        let until = Instant::now() + begun.elapsed().max(READ_FOR);
+        while let Some(Read { bucket, partition, fetch }) = self.reads.pop_front() {
+            let entries = match self.read(partition, fetch) {
+                Ok(entries) => entries,
+                // The entry's effect is already in the tables, so a new snapshot preserves it.
+                Err(error @ Error::Corrupt { .. }) => {
+                    log::error!(target: "log", "{error}; the follower is sent a snapshot");
+                    self.buckets.iter().for_each(|one| one.do_send(Pinned(vec![partition])));
+                    Vec::new()
+                }
+                Err(error) => return (self.stop)(&error.to_string()),
+            };
+            if let Some(bucket) = self.buckets.get(bucket) {
+                bucket.do_send(Fetched { partition, fetch, entries });
+            }
+            if Instant::now() >= until {
+                break;
+            }
+        }
+    }
+
+    /// Reads as many of a fetch's entries as possible within [`FETCH_FOR`].
+    fn read(&self, partition: PartitionId, fetch: Fetch) -> Result<Vec<(u64, Bytes)>> {
+        let (mut entries, mut room, begun) = (Vec::new(), fetch.bytes_max as usize, Instant::now());
+        loop {
+            let low = fetch.low + entries.len() as u64;
+            let more =
+                self.log.read_entries(partition, low, fetch.high.min(low + READ_ENTRIES), room)?;
+            let is_last = (more.len() as u64) < READ_ENTRIES || begun.elapsed() >= FETCH_FOR;
+            room = room.saturating_sub(more.iter().map(|(_, entry)| entry.len()).sum());
+            entries.extend(more);
+            if is_last {
+                return Ok(entries);
+            }
+        }
+    }
+
+    /// Records the active segment in the data directory. Must precede the acknowledgement of any
+    /// record in that segment.
+    fn note_segment(&mut self) -> Result<()> {
+        let newest = self.log.newest();
+        match newest == self.directory.segment() {
+            true => Ok(()),
+            false => self.directory.mark_segment(newest),
+        }
+    }
+
+    /// Sends the Buckets the acknowledgements in the selected list.
+    fn acknowledge(&mut self, kept: fn(&mut PendingAcks) -> &mut Vec<(PartitionId, u64)>) {
+        for (bucket, waiting) in self.buckets.iter().zip(&mut self.waiting) {
+            let numbers = std::mem::take(kept(waiting));
+            if !numbers.is_empty() {
+                let spares = std::mem::take(&mut waiting.spares);
+                bucket.do_send(Persisted { numbers, spares });
+            }
+        }
+    }
+
+    /// Drops the oldest segment if no group needs it. Otherwise, if the log is too long, requests
+    /// snapshots of the groups that pin it. Returns whether more work may remain.
+    fn collect(&mut self) -> bool {
+        if self.finished {
+            return false;
+        }
+        let is_busy = self.appended.elapsed() < COLLECT_EVERY;
+        let collected = match is_busy && self.log.may_defer_collection() {
+            true => Ok(Collected::default()),
+            false => self.log.collect(),
+        };
+        self.collected_in = self.log.newest();
+        let noted = collected.and_then(|collected| self.note_segment().map(|()| collected));
+        let Ok(collected) = noted.map_err(|error| (self.stop)(&error.to_string())) else {
+            return false;
+        };
+        let is_long = self.log.is_long();
+        if is_long && !collected.pinned_by.is_empty() {
+            let holders = || collected.pinned_by.iter().map(|(holder, _)| *holder).collect();
+            self.buckets.iter().for_each(|bucket| bucket.do_send(Pinned(holders())));
+        }
+        if let Some(archive) = &self.archive {
+            archive.do_send(snapshot_store::SegmentsCollected {
+                obsolete: collected.file_to_remove,
+                is_long,
+            });
+        }
+        self.publish_stats();
+        collected.dropped || collected.copied > 0
+    }
+
+    /// Runs periodic maintenance: collects segments, and releases memory when idle.
+    fn maintain(&mut self, ctx: &mut Context<Self>) {
+        let pause = if self.collect() { DROP_EVERY } else { COLLECT_EVERY };
+        let mono = self.epoch.elapsed().as_millis() as u64;
+        let busy = |log: &WalWriter| log.log.usage().batches;
+        if self.idle.is_due(mono, false) && self.idle.check(mono, busy(self), false) {
+            memory::release_free_memory();
+        }
+        ctx.run_later(pause, WalWriter::maintain);
+    }
+
+    fn sync(&mut self) {
+        self.flush();
+        if let Err(error) = self.log.sync() {
+            (self.stop)(&error.to_string());
+        }
+        self.publish_stats();
+    }
+}
+
+impl Actor for WalWriter {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Context<Self>) {
+        ctx.set_mailbox_capacity(MAILBOX);
+        self.publish_stats();
+        run_interval(ctx, SYNC_EVERY, |log, _| log.sync());
+        ctx.run_later(COLLECT_EVERY, WalWriter::maintain);
+        ctx.spawn(Drained);
+    }
+}
+
+/// A future that flushes the log. The actor's context polls it whenever the mailbox is empty.
+struct Drained;
+
+impl ActorFuture<WalWriter> for Drained {
+    type Output = ();
+
+    fn poll(
+        self: Pin<&mut Self>,
+        log: &mut WalWriter,
+        _: &mut Context<WalWriter>,
+        task: &mut std::task::Context<'_>,
+    ) -> Poll<()> {
+        match log.reads.is_empty() {
+            true => log.flush(),
+            false => log.flush_and_read(),
+        }
+        // The log has moved on to its spare segment.
+        if log.log.newest() != log.collected_in {
+            log.collect();
+        }
+        if !log.reads.is_empty() {
+            task.waker().wake_by_ref();
+        }
+        Poll::Pending
+    }
+}
+
+impl Handler<Append> for WalWriter {
+    type Result = ();
+
+    fn handle(&mut self, append: Append, _: &mut Context<Self>) {
+        if self.finished {
+            return;
+        }
+        let Append { bucket, mut records, numbers, sync } = append;
+        if self.records.bytes() + records.bytes() > RECORDS_BYTES_MAX {
+            self.flush();
+        }
+        if self.records.is_empty() {
+            std::mem::swap(&mut self.records, &mut records);
+        } else {
+            self.records.append(&records);
+            records.clear();
+        }
+        self.urgent |= sync;
+        self.appended = Instant::now();
+        if let Some(waiting) = self.waiting.get_mut(bucket) {
+            if waiting.spares.len() < SPARES_MAX {
+                waiting.spares.push(records);
+            }
+            numbers.into_iter().for_each(|(id, number, sync)| waiting.add(id, number, sync));
+        }
+    }
+}
+
+impl Handler<Read> for WalWriter {
+    type Result = ();
+
+    fn handle(&mut self, read: Read, _: &mut Context<Self>) {
+        self.reads.push_back(read);
+    }
+}
+
+impl Handler<SnapshotMade> for WalWriter {
+    type Result = ();
+
+    fn handle(&mut self, SnapshotMade(partition, bytes): SnapshotMade, _: &mut Context<Self>) {
+        self.log.set_snapshot_size(partition, bytes);
+    }
+}
+
+impl Handler<Wire> for WalWriter {
+    type Result = ();
+
+    fn handle(&mut self, Wire(buckets, archive): Wire, _: &mut Context<Self>) {
+        self.waiting = vec![PendingAcks::default(); buckets.len()];
+        (self.buckets, self.archive) = (buckets, archive);
+    }
+}
+
+impl Handler<Ready> for WalWriter {
+    type Result = bool;
+
+    fn handle(&mut self, _: Ready, _: &mut Context<Self>) -> bool {
+        let marked = self.directory.mark_ready();
+        marked.map_err(|error| (self.stop)(&error.to_string())).is_ok()
+    }
+}
+
+impl Handler<Formed> for WalWriter {
+    type Result = bool;
+
+    fn handle(&mut self, _: Formed, _: &mut Context<Self>) -> bool {
+        let marked = self.directory.mark_formed();
+        marked.map_err(|error| (self.stop)(&error.to_string())).is_ok()
+    }
+}
+
+impl Handler<ResetReplicas> for WalWriter {
+    type Result = MessageResult<ResetReplicas>;
+
+    fn handle(&mut self, anew: ResetReplicas, _: &mut Context<Self>) -> Self::Result {
+        let generation = self.directory.reset_replicas(anew.second, anew.seen);
+        MessageResult(generation.map_err(|error| (self.stop)(&error.to_string())).ok())
+    }
+}
+
+impl Handler<Seen> for WalWriter {
+    type Result = ();
+
+    fn handle(&mut self, Seen(node, seen): Seen, _: &mut Context<Self>) {
+        match self.directory.mark_seen(node, seen) {
+            Ok(()) => {}
+            // Not fatal: if the log is full too, writing the dependent records will fail.
+            Err(error @ Error::DiskFull(_)) => log::warn!(target: "log", "node {node}: {error}"),
+            Err(error) => (self.stop)(&error.to_string()),
+        }
+    }
+}
+
+impl Handler<RaiseIncarnation> for WalWriter {
+    type Result = MessageResult<RaiseIncarnation>;
+
+    fn handle(
+        &mut self,
+        RaiseIncarnation(by, seen): RaiseIncarnation,
+        _: &mut Context<Self>,
+    ) -> Self::Result {
+        let incarnation = self.directory.bump_incarnation(by, seen);
+        MessageResult(incarnation.map_err(|error| (self.stop)(&error.to_string())).ok())
+    }
+}
+
+impl Handler<PersistDecisions> for WalWriter {
+    type Result = MessageResult<PersistDecisions>;
+
+    fn handle(&mut self, settle: PersistDecisions, _: &mut Context<Self>) -> Self::Result {
+        let PersistDecisions { replaced, trusted, second } = settle;
+        let settled = self.directory.resolve_unverified(&replaced, &trusted, second);
+        let settled = settled.map_err(|error| (self.stop)(&error.to_string())).ok();
+        let generation = |id| (id, self.directory.replica_of(id));
+        MessageResult(settled.map(|()| replaced.into_iter().map(generation).collect()))
+    }
+}
+
+impl Handler<Finish> for WalWriter {
+    type Result = ();
+
+    fn handle(&mut self, _: Finish, _: &mut Context<Self>) {
+        self.flush();
+        // Later appends are neither written nor acknowledged.
+        self.finished = true;
+        let finished = self.log.finish().and_then(|()| self.note_segment());
+        if let Err(error) = finished.and_then(|()| self.directory.mark_clean()) {
+            log::error!(target: "log", "not stopped cleanly: {error}");
+        }
+    }
+}
+
+/// A Bucket's handle to the WAL writer.
+#[derive(Debug)]
+pub struct WalHandle {
+    log: Addr<WalWriter>,
+    bucket: usize,
+    /// The durability setting of each partition.
+    durability: Vec<Durability>,
+    /// Empty buffers that the WAL writer has returned.
+    spares: Vec<Records>,
+    stop: Stop,
+}
+
+impl WalHandle {
+    /// Creates the handle for the Bucket with index `bucket`.
+    pub fn new(
+        log: Addr<WalWriter>,
+        bucket: usize,
+        durability: Vec<Durability>,
+        stop: Stop,
+    ) -> WalHandle {
+        WalHandle { log, bucket, durability, spares: Vec::new(), stop }
+    }
+
+    /// Stores returned buffers for reuse.
+    pub fn recycle(&mut self, spares: Vec<Records>) {
+        let room = SPARES_MAX.saturating_sub(self.spares.len());
+        self.spares.extend(spares.into_iter().take(room));
+    }
+
+    /// Sends the groups' pending log writes, in messages of bounded size.
+    pub fn append(&mut self, persists: &mut Vec<(PartitionId, Persist)>) {
+        let bytes = |persist: &Persist| {
+            let entries = persist.entries.iter();
+            entries.map(|entry| entry.head.len() + entry.data.len()).sum::<usize>()
+        };
+        let mut left = persists.drain(..).peekable();
+        while left.peek().is_some() {
+            let (mut taken, mut length) = (SmallVec::<[_; 4]>::new(), 0);
+            while length < RECORDS_BYTES_MAX
+                && let Some((partition, persist)) = left.next()
+            {
+                length += bytes(&persist);
+                taken.push((partition, persist));
+            }
+            self.send_records(&taken, length);
+        }
+    }
+
+    /// Encodes log writes and sends them as one message. `bytes` is the total size of their
+    /// entries.
+    fn send_records(&mut self, persists: &[(PartitionId, Persist)], bytes: usize) {
+        let mut records = self.spares.pop().unwrap_or_default();
+        let count = persists.iter().map(|(_, persist)| persist.entries.len()).sum();
+        records.reserve((count, bytes));
+        let mut numbers: Vec<(PartitionId, u64, bool)> = Vec::with_capacity(persists.len());
+        for (partition, persist) in persists {
+            let partition = *partition;
+            let mut sync = false;
+            if let Some(snapshot) = &persist.snapshot {
+                records.reset(partition, snapshot.meta.index);
+                sync = true;
+            }
+            if let Some(state) = &persist.state {
+                records.state(partition, state);
+                sync = true;
+            }
+            for entry in &persist.entries {
+                records.entry(partition, entry.index, &[&entry.head[..], &entry.data]);
+            }
+            let relaxed = self.durability.get(partition.index()) == Some(&Durability::Interval);
+            sync |= persist.entries.iter().any(|entry| !relaxed || must_sync(&entry.data));
+            match numbers.last_mut() {
+                Some((last, number, synced)) if *last == partition => {
+                    *number = persist.number;
+                    *synced |= sync;
+                }
+                _ => numbers.push((partition, persist.number, sync)),
+            }
+        }
+        let sync = numbers.iter().any(|(_, _, sync)| *sync);
+        self.log.do_send(Append { bucket: self.bucket, records, numbers, sync });
+    }
+
+    /// Logs that durable snapshots cover the partitions up to these indexes. The records are not
+    /// acknowledged.
+    pub fn cover(&self, covered: &mut Vec<(PartitionId, u64)>) {
+        if covered.is_empty() {
+            return;
+        }
+        let mut records = Records::default();
+        covered.drain(..).for_each(|(partition, index)| records.covered(partition, index));
+        let append = Append { bucket: self.bucket, records, numbers: Vec::new(), sync: false };
+        self.log.do_send(append);
+    }
+
+    /// Reports the size of a partition's new snapshot.
+    pub fn note_snapshot(&self, partition: PartitionId, bytes: u64) {
+        self.log.do_send(SnapshotMade(partition, bytes));
+    }
+
+    /// Requests entries that were evicted from memory. Each fetch is answered by [`Fetched`].
+    pub fn fetch(&self, fetches: &mut Vec<(PartitionId, Fetch)>) {
+        for (partition, fetch) in fetches.drain(..) {
+            self.log.do_send(Read { bucket: self.bucket, partition, fetch });
+        }
+    }
+
+    /// Stops the node.
+    pub fn stop(&self, why: &str) {
+        (self.stop)(why);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_base::ids::Millis;
+    use quorate_wal::{Identity, Options, RealDisk};
+
+    #[test]
+    fn nothing_is_written_or_acknowledged_once_the_directory_is_clean() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let owner = Identity { cluster: "test".into(), node: NodeId(1) };
+        let mut directory =
+            Directory::open(RealDisk, &dir.path().join("node-1"), owner.clone(), &[])
+                .expect("a directory");
+        let options =
+            Options { segment_bytes: 1 << 20, step_bytes: 1 << 20, ..Options::new(owner) };
+        let (log, _) = SegmentLog::open(RealDisk, &directory.log_dir(), options).expect("a log");
+        directory.mark_running("boot", Millis(1), []).expect("marked");
+        let stop: Stop = |why| panic!("{why}");
+        let mut log = WalWriter::new(log, directory, Arc::default(), stop, Failpoint::default());
+        log.waiting = vec![PendingAcks::default()];
+        let mut ctx = Context::new();
+        let append = |number| {
+            let mut records = Records::default();
+            records.entry(PartitionId(1), number, &[b"x"]);
+            Append {
+                bucket: 0,
+                records,
+                numbers: vec![(PartitionId(1), number, false)],
+                sync: false,
+            }
+        };
+        log.handle(append(1), &mut ctx);
+        log.flush();
+        let before = log.log.usage().batches;
+        log.handle(append(2), &mut ctx);
+        log.handle(Finish, &mut ctx);
+        let finished = log.log.usage().batches;
+        assert_eq!(finished, before + 2, "what had come, and the word that all is synced");
+        // The test has no Bucket, so acknowledgements stay queued.
+        let asked = log.waiting[0].written.len();
+        log.handle(append(3), &mut ctx);
+        assert!(log.records.is_empty() && log.waiting[0].written.len() == asked);
+        log.sync();
+        assert_eq!(log.log.usage().batches, finished);
+    }
+
+    #[test]
+    fn acknowledgements_keep_partition_order() {
+        let mut waiting = PendingAcks::default();
+        for (partition, number, sync) in
+            [(1, 1, false), (2, 1, true), (1, 2, false), (2, 2, false), (1, 3, true), (1, 4, false)]
+        {
+            waiting.add(PartitionId(partition), number, sync);
+        }
+        let of = |numbers: &[(PartitionId, u64)]| -> Vec<(u16, u64)> {
+            numbers.iter().map(|(partition, number)| (partition.0, *number)).collect()
+        };
+        assert_eq!(of(&waiting.written), [(1, 1), (1, 2)]);
+        assert_eq!(of(&waiting.synced), [(2, 1), (2, 2), (1, 3), (1, 4)]);
+    }
+}

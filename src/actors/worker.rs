@@ -1,0 +1,493 @@
+//! The state that a worker thread's Sessions share with its Bucket. It is confined to that thread
+//! and needs no locks.
+//!
+//! The state includes the registry of the thread's clients. A command about all clients of a node
+//! queries every Bucket, and each answers from its own registry ([`WorkerState::query`]). This file holds
+//! the thread's settings and its view of the node. The submodules hold the per-client state.
+
+mod blocked;
+mod clients;
+mod logins;
+mod monitors;
+mod output;
+mod pause;
+mod pubsub;
+mod scripts;
+mod slow;
+mod stats;
+mod tracking;
+
+pub use self::blocked::{BlockedWaker, LeaderTenure, WakeReason};
+pub use self::clients::{ClientEntry, ClientRegistration, Signal};
+pub use self::monitors::{Feed, MONITOR_QUEUE};
+pub use self::output::OutputBuffer;
+pub use self::scripts::ScriptTxnResult;
+pub use self::stats::SessionStats;
+
+use self::blocked::BlockedClients;
+use self::clients::Clients;
+use self::logins::{Login, Logins};
+use self::monitors::Monitors;
+use self::output::OutputLimit;
+use self::pause::{Pause, Pauses};
+use self::pubsub::PubSubState;
+use self::scripts::Scripts;
+use self::slow::SlowCommands;
+use self::stats::RequestStats;
+use self::tracking::Trackers;
+
+use crate::actors::bucket::Bucket;
+use crate::actors::metrics::Metrics;
+use crate::actors::router::Router;
+use crate::actors::runner::RunnerPool;
+use crate::actors::submission::SubmissionQueue;
+use crate::actors::users;
+use crate::metrics::Counters;
+use crate::net::credentials::LatestCredentials;
+use actix::Addr;
+use quorate_acl::users::Users;
+use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
+use quorate_cluster::barrier::Readiness;
+use quorate_cluster::slots::SlotMap;
+use quorate_commands::argv::{Argv, ArgvBuf};
+use quorate_commands::client::Client;
+use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
+use quorate_commands::settings::Settings;
+use quorate_commands::spec::{STREAM_BLOCKS, Spec};
+use quorate_commands::stats::NodeStats;
+use quorate_config::{Config, Durability, Limits, Node, Service};
+use quorate_scripting::ScriptLimits;
+use quorate_store::stream::BlockSize;
+use quorate_store::tables::KeyHasher;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The configuration and shared handles that each worker thread starts with.
+#[derive(Clone, Debug)]
+pub struct WorkerSetup {
+    /// The mapping from each table's slots to partitions.
+    pub slot_map: SlotMap,
+    /// The hash function for keys.
+    pub hasher: KeyHasher,
+    /// The configured limits.
+    pub limits: Limits,
+    /// The values that `CONFIG GET` returns at startup.
+    pub settings: Settings,
+    /// Reads the wall clock and the monotonic clock.
+    pub clock: fn() -> Now,
+    /// The clock readings at node startup.
+    pub begun: Now,
+    /// The number of clients connected to the node.
+    pub connected: Arc<AtomicUsize>,
+    /// The maximum number of clients.
+    pub clients_max: Arc<AtomicUsize>,
+    /// The id of the next slow log entry on this node.
+    pub slow: Arc<AtomicU64>,
+    /// The size of the node's tables in bytes, as last measured by its Buckets.
+    pub table_bytes: Arc<AtomicUsize>,
+    /// Whether each partition has a log.
+    pub logged: Arc<[bool]>,
+    /// The partition that stores scripts and functions.
+    pub catalog: PartitionId,
+    /// The resource limits of scripts.
+    pub scripts: ScriptLimits,
+    /// The random key of Lua's hash.
+    pub lua_seed: u64,
+    /// The threads for long-running scripts.
+    pub runners: RunnerPool,
+    /// The users at startup.
+    pub users: Arc<Users>,
+    /// The node's certificates and secrets.
+    pub credentials: LatestCredentials,
+    /// Whether the configuration enables any security setting.
+    pub is_protected: bool,
+}
+
+impl WorkerSetup {
+    /// Returns a time for measuring durations: the wall clock at startup plus the monotonic time
+    /// since then. It never jumps.
+    pub fn steady(&self) -> Millis {
+        self.steady_at((self.clock)().mono)
+    }
+
+    /// Converts a monotonic clock reading to the time scale of [`WorkerSetup::steady`].
+    #[inline]
+    pub fn steady_at(&self, mono: u64) -> Millis {
+        let Now { wall, mono: begun } = self.begun;
+        Millis(wall.0.saturating_add(mono.saturating_sub(begun)))
+    }
+}
+
+/// The state shared by the Sessions and the Bucket of one worker thread.
+#[derive(Debug)]
+pub struct WorkerState {
+    /// The node's router.
+    pub router: Arc<Router>,
+    /// The startup configuration.
+    pub setup: WorkerSetup,
+    /// The counters of this thread's Sessions.
+    pub counters: RefCell<Counters>,
+    /// The queue of batches for this thread's Bucket.
+    pub submissions: SubmissionQueue,
+    /// The scripting state.
+    pub scripts: Scripts,
+    /// This thread's Bucket.
+    pub bucket: Addr<Bucket>,
+    /// The destination index of this thread's Bucket in the router.
+    own: usize,
+    /// The cached value of [`WorkerSetup::steady`].
+    now: Cell<Millis>,
+    /// The actor that provides node-wide statistics.
+    pub metrics: RefCell<Option<Addr<Metrics>>>,
+    readiness: RefCell<Readiness>,
+    stats: RefCell<Arc<NodeStats>>,
+    clients: Clients,
+    logins: Logins,
+    blocked: BlockedClients,
+    command_stats: RequestStats,
+    /// An instant and the corresponding microseconds since the Unix epoch.
+    anchor: Cell<(Instant, u64)>,
+    pauses: Pauses,
+    /// The time of the last warning about an HTTP request on the Redis port.
+    http_warned: Cell<Option<Millis>>,
+    monitors: Monitors,
+    pubsub: PubSubState,
+    trackers: Trackers,
+    slow: SlowCommands,
+    thresholds: Cell<Thresholds>,
+    /// The number of changes to the settings.
+    changes: Cell<u64>,
+    routes: RefCell<Routes>,
+}
+
+/// The cached destination of each partition, valid for one topology epoch.
+#[derive(Debug)]
+struct Routes {
+    epoch: u64,
+    of: Vec<u16>,
+}
+
+/// The minimum interval between warnings about HTTP requests on the Redis port, in ms.
+const HTTP_WARNING_MS: u64 = 60_000;
+
+/// Parsed settings that are read often. `slow` and `spike` are in microseconds.
+#[derive(Clone, Copy, Debug)]
+struct Thresholds {
+    slow: Option<u64>,
+    slow_len: usize,
+    spike: Option<u64>,
+    idle: Duration,
+    memory: usize,
+    stream_block: BlockSize,
+}
+
+impl WorkerState {
+    /// Creates the state of a worker thread. The node starts out waiting for its peers.
+    pub fn new(router: Arc<Router>, bucket: Addr<Bucket>, setup: WorkerSetup) -> Rc<WorkerState> {
+        let own = router.buckets.iter().position(|one| *one == bucket).unwrap_or(usize::MAX);
+        let wall = (setup.clock)().wall;
+        let now = Cell::new(setup.steady());
+        let anchor = Cell::new((Instant::now(), wall.0.saturating_mul(1000)));
+        let missing = router.peers.keys().copied().collect();
+        let settings = setup.settings.clone();
+        let thresholds = Thresholds::of(&settings, &setup.limits);
+        let pubsub = PubSubState::new(&router, own, &setup);
+        pubsub.unread.set(unread_limit(&settings));
+        pubsub.events.set(settings.events());
+        let trackers = Trackers::new(setup.hasher.hash(b"tracked"), router.peers.keys().copied());
+        trackers.keys_max.set(settings.size("tracking-table-max-keys"));
+        let routes = Routes { epoch: router.topology.epoch(), of: router.routes().collect() };
+        Rc::new(WorkerState {
+            router,
+            scripts: Scripts::new(&setup),
+            logins: Logins::new(setup.users.clone()),
+            setup,
+            submissions: SubmissionQueue::default(),
+            bucket,
+            own,
+            now,
+            counters: RefCell::default(),
+            metrics: RefCell::default(),
+            readiness: RefCell::new(Readiness::Waiting(missing)),
+            stats: RefCell::new(Arc::new(NodeStats { settings, ..NodeStats::default() })),
+            clients: Clients::default(),
+            blocked: BlockedClients::default(),
+            command_stats: RequestStats::default(),
+            anchor,
+            pauses: Pauses::default(),
+            http_warned: Cell::default(),
+            monitors: Monitors::default(),
+            pubsub,
+            trackers,
+            slow: SlowCommands::default(),
+            thresholds: Cell::new(thresholds),
+            changes: Cell::new(1),
+            routes: RefCell::new(routes),
+        })
+    }
+
+    /// Refreshes the cached routes if the topology has changed.
+    #[inline]
+    pub fn refresh_routes(&self) {
+        let epoch = self.router.topology.epoch();
+        let mut routes = self.routes.borrow_mut();
+        if routes.epoch != epoch {
+            *routes = Routes { epoch, of: self.router.routes().collect() };
+        }
+    }
+
+    /// Returns the cached destination of a partition.
+    #[inline(always)]
+    pub fn route(&self, partition: PartitionId) -> u16 {
+        self.routes.borrow().of[partition.index()]
+    }
+
+    /// Returns the destination index of this thread's Bucket.
+    pub fn own(&self) -> usize {
+        self.own
+    }
+
+    /// Returns whether a destination is this thread's Bucket.
+    #[inline]
+    pub fn is_own(&self, destination: usize) -> bool {
+        destination == self.own
+    }
+
+    /// Returns the cached value of [`WorkerSetup::steady`], which is at most one tick old.
+    #[inline]
+    pub fn now(&self) -> Millis {
+        self.now.get()
+    }
+
+    /// Updates the cached time.
+    #[inline]
+    pub fn set_now(&self, now: Millis) {
+        self.now.set(now);
+    }
+
+    /// Returns the wall-clock time at `moment`, in microseconds. The node's clock has millisecond
+    /// resolution, so the value is extrapolated from the last anchor.
+    pub fn micros(&self, moment: Instant) -> u64 {
+        let (anchor, micros) = self.anchor.get();
+        micros.saturating_add(moment.saturating_duration_since(anchor).as_micros() as u64)
+    }
+
+    /// Resets the anchor if the extrapolated time differs from the wall clock, which may have been
+    /// set.
+    fn sync_anchor(&self, now: Millis) {
+        let moment = Instant::now();
+        if (self.micros(moment) / 1000).abs_diff(now.0) > 1 {
+            self.anchor.set((moment, now.0.saturating_mul(1000)));
+        }
+    }
+
+    /// Returns whether the node is serving.
+    #[inline]
+    pub fn serves(&self) -> bool {
+        *self.readiness.borrow() == Readiness::Formed
+    }
+
+    /// Returns the node's readiness, including the nodes that it is waiting for.
+    pub fn readiness(&self) -> Readiness {
+        self.readiness.borrow().clone()
+    }
+
+    /// Updates the node's readiness.
+    pub fn set_readiness(&self, readiness: Readiness) {
+        if readiness == Readiness::Formed {
+            self.router.users.do_send(users::Formed);
+        }
+        self.readiness.replace(readiness);
+    }
+
+    /// Returns the latest node statistics and settings.
+    pub fn stats(&self) -> Arc<NodeStats> {
+        self.stats.borrow().clone()
+    }
+
+    /// Updates the node statistics, but keeps this thread's settings.
+    pub fn set_stats(&self, stats: &NodeStats) {
+        let stats = self.with_settings(stats);
+        self.stats.replace(Arc::new(stats));
+    }
+
+    /// Returns a copy of `stats` with this thread's settings.
+    pub fn with_settings(&self, stats: &NodeStats) -> NodeStats {
+        NodeStats { settings: self.stats.borrow().settings.clone(), ..stats.clone() }
+    }
+
+    /// Answers a node-wide query for this thread's clients.
+    pub fn query(&self, question: WorkerRequest) -> WorkerResponse {
+        match question {
+            WorkerRequest::Clients => WorkerResponse::Clients(self.clients.list()),
+            WorkerRequest::Kill(selection) => WorkerResponse::Count(self.clients.kill(&selection)),
+            WorkerRequest::Unblock { client, by_error } => {
+                WorkerResponse::Count(u64::from(self.unblock(client, by_error)))
+            }
+            WorkerRequest::Pause { until, writes_only } => {
+                self.pauses.begin(Pause { until, writes_only }, self.setup.steady());
+                WorkerResponse::Done
+            }
+            WorkerRequest::Unpause => {
+                self.pauses.end();
+                WorkerResponse::Done
+            }
+            WorkerRequest::SlowLog => WorkerResponse::SlowLog(self.slow.rounds.borrow().entries()),
+            WorkerRequest::ResetSlowLog => {
+                self.slow.rounds.borrow_mut().clear();
+                WorkerResponse::Done
+            }
+            WorkerRequest::Spikes => WorkerResponse::Spikes(self.slow.events.borrow().all()),
+            WorkerRequest::ResetSpikes(events) => {
+                WorkerResponse::Count(self.slow.events.borrow_mut().reset(&events))
+            }
+            WorkerRequest::Configure(approved) => {
+                self.configure(&approved);
+                WorkerResponse::Done
+            }
+            WorkerRequest::ResetCounters => {
+                self.command_stats.reset(*self.counters.borrow());
+                WorkerResponse::Done
+            }
+            // The Bucket handles these itself.
+            WorkerRequest::SetActiveExpiry(_)
+            | WorkerRequest::SetLeader(..)
+            | WorkerRequest::Snapshot => WorkerResponse::Done,
+        }
+    }
+
+    fn configure(&self, approved: &[(&'static str, String)]) {
+        let mut stats = NodeStats::clone(&self.stats.borrow());
+        stats.settings.apply(approved);
+        let settings = &stats.settings;
+        let thresholds = Thresholds::of(settings, &self.setup.limits);
+        self.thresholds.set(thresholds);
+        self.scripts.evaluator.borrow_mut().set_thresholds(settings.collections());
+        self.pubsub.unread.set(unread_limit(settings));
+        self.pubsub.events.set(settings.events());
+        self.trackers.keys_max.set(settings.size("tracking-table-max-keys"));
+        self.setup.clients_max.store(settings.size("maxclients"), Ordering::Relaxed);
+        if thresholds.slow_len == 0 {
+            self.slow.rounds.borrow_mut().clear();
+        }
+        self.stats.replace(Arc::new(stats));
+        self.changes.set(self.changes.get() + 1);
+    }
+
+    /// Returns the number of changes to the settings.
+    #[inline]
+    pub fn changes(&self) -> u64 {
+        self.changes.get()
+    }
+
+    /// Returns the memory limit of the node's tables in bytes, or 0 for no limit.
+    pub fn memory_max(&self) -> usize {
+        self.thresholds.get().memory
+    }
+
+    /// Returns the command with this node's block size for streams added, if the command needs it.
+    pub fn with_block_size(&self, spec: &Spec, argv: Argv<'_>) -> Option<ArgvBuf> {
+        let size = self.thresholds.get().stream_block;
+        (spec.flags & STREAM_BLOCKS != 0).then(|| quorate_commands::with_block_size(argv, size))?
+    }
+
+    /// Returns whether the node's tables have reached the memory limit.
+    #[inline]
+    pub fn is_full(&self) -> bool {
+        self.memory_budget() == 0
+    }
+
+    /// Returns the number of bytes by which the node's tables may still grow.
+    #[inline]
+    pub fn memory_budget(&self) -> usize {
+        match self.memory_max() {
+            0 => usize::MAX,
+            max => max.saturating_sub(self.setup.table_bytes.load(Ordering::Relaxed)),
+        }
+    }
+
+    /// Logs a rate-limited warning that a client has sent an HTTP request to the Redis port.
+    pub fn warn_of_http(&self, client: &Client) {
+        let now = self.setup.steady();
+        let warned = self.http_warned.get();
+        if warned.is_none_or(|then| now.0.abs_diff(then.0) >= HTTP_WARNING_MS) {
+            self.http_warned.set(Some(now));
+            log::warn!(
+                target: "session",
+                "closing client {} at {}: it sent a line of an HTTP request, as a web page does that \
+                 wants commands executed",
+                client.id, client.address
+            );
+        }
+    }
+
+    /// Runs periodic maintenance: ends expired pauses, and closes clients that are idle or do not
+    /// read.
+    pub fn tick(&self, wall: Millis) {
+        self.sync_anchor(wall);
+        let now = self.setup.steady();
+        self.set_now(now);
+        self.pauses.expire(now);
+        self.check_leaders();
+        self.expire_logins();
+        let idle = self.thresholds.get().idle.as_millis() as u64;
+        let unread = self.setup.limits.unread.as_millis() as u64;
+        self.clients.close_timed_out(now, idle, unread);
+    }
+}
+
+impl Thresholds {
+    fn of(settings: &Settings, limits: &Limits) -> Thresholds {
+        let slow = settings.number("slowlog-log-slower-than");
+        let spike = settings.number("latency-monitor-threshold");
+        let idle = Duration::from_secs(settings.size("timeout") as u64);
+        // `timeout` is in whole seconds. Unless it was changed, keep the millisecond precision of
+        // cluster.yaml.
+        let idle = if idle.as_secs() == limits.idle.as_millis().div_ceil(1000) as u64 {
+            limits.idle
+        } else {
+            idle
+        };
+        Thresholds {
+            slow: u64::try_from(slow).ok(),
+            slow_len: settings.size("slowlog-max-len"),
+            spike: (spike > 0).then_some(spike as u64 * 1000),
+            idle,
+            memory: settings.size("maxmemory"),
+            stream_block: settings.collections().stream_block(),
+        }
+    }
+}
+
+/// Returns the output buffer limits for subscribers.
+fn unread_limit(settings: &Settings) -> OutputLimit {
+    let [hard, soft, seconds] = settings.pubsub_output_limits();
+    OutputLimit { hard, soft, soft_ms: seconds as u64 * 1000 }
+}
+
+/// Returns the node's initial `CONFIG` settings.
+pub(super) fn settings(config: &Config, node: &Node) -> Settings {
+    let (mut settings, limits) = (Settings::default(), &config.limits);
+    // Like INFO, these describe table 0.
+    let (appendonly, appendfsync) = match config.table(TableIndex::default()).class.durability {
+        Durability::Sync => ("yes", "always"),
+        Durability::Interval => ("yes", "everysec"),
+        Durability::None => ("no", "everysec"),
+    };
+    settings.init("appendonly", appendonly.to_owned());
+    settings.init("appendfsync", appendfsync.to_owned());
+    settings.init("bind", config.bind(node, Service::Client).0);
+    settings.init("port", node.client.to_string());
+    settings.init("dir", config.data_dir(node.id).display().to_string());
+    settings.init("maxclients", limits.connections.to_string());
+    settings.limit_clients(limits.connections_max);
+    settings.init("maxmemory", limits.memory.to_string());
+    settings.init("proto-max-bulk-len", limits.value.to_string());
+    settings.init("client-query-buffer-limit", limits.query_buffer.to_string());
+    settings.init("timeout", limits.idle.as_millis().div_ceil(1000).to_string());
+    settings
+}

@@ -1,0 +1,220 @@
+//! The registry of a worker thread's clients: their `CLIENT LIST` data, and the signals that close
+//! their Sessions.
+
+use super::{BlockedWaker, Login, OutputBuffer, WorkerState};
+use crate::actors::bucket;
+use crate::actors::submission::Slot;
+use quorate_base::ids::Millis;
+use quorate_commands::client::{Client, ClientInfo};
+use quorate_commands::node_query::ClientFilter;
+use quorate_pubsub::Subscriptions;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+use std::sync::atomic::Ordering;
+use std::task::{Context, Waker};
+
+/// A worker thread's clients, by id.
+#[derive(Debug, Default)]
+pub(super) struct Clients {
+    pub(super) entries: RefCell<BTreeMap<u64, Rc<ClientEntry>>>,
+    /// Whether the node is shutting down, so that all Sessions must close.
+    draining: Cell<bool>,
+}
+
+/// A client's entry in the registry.
+#[derive(Debug)]
+pub struct ClientEntry {
+    /// The data for `CLIENT LIST`.
+    pub info: RefCell<ClientInfo>,
+    /// The client's authentication state.
+    pub login: Login,
+    /// The client's subscriptions.
+    pub topics: RefCell<Subscriptions>,
+    /// The time since which the client has had pending output and has read none of it.
+    pub unread_since: Cell<Option<Millis>>,
+    /// Whether the Session is waiting for a request, as opposed to executing one.
+    pub awaits_request: Cell<bool>,
+    /// Raised when the Session must close.
+    pub signal: Signal,
+    /// Wakes the Session while the client is blocked.
+    pub waker: BlockedWaker,
+    /// The output buffer, through which other tasks push messages to the client.
+    pub output: RefCell<Weak<OutputBuffer>>,
+    /// The slot that receives replies from the local Bucket.
+    pub slot: Rc<Slot>,
+}
+
+/// A signal that closes a Session, gracefully or at once.
+#[derive(Debug, Default)]
+pub struct Signal {
+    raised: Cell<bool>,
+    killed: Cell<bool>,
+    waker: RefCell<Option<Waker>>,
+}
+
+/// A guard that removes a client from the registry when its Session ends.
+#[derive(Debug)]
+pub struct ClientRegistration {
+    local: Rc<WorkerState>,
+    client: u64,
+    /// The client's entry.
+    pub entry: Rc<ClientEntry>,
+}
+
+impl Clients {
+    /// Returns the number of clients.
+    pub(super) fn count(&self) -> usize {
+        self.entries.borrow().len()
+    }
+
+    /// Returns the `CLIENT LIST` data of the clients that have not been killed.
+    pub(super) fn list(&self) -> Vec<ClientInfo> {
+        let clients = self.entries.borrow();
+        let living = clients.values().filter(|entry| !entry.signal.is_killed());
+        let shown = |entry: &Rc<ClientEntry>| {
+            let mut info = entry.info.borrow().clone();
+            if let Some(outlet) = entry.output.borrow().upgrade() {
+                info.output_bytes = outlet.unsent() + outlet.waiting();
+            }
+            info
+        };
+        living.map(shown).collect()
+    }
+
+    /// Kills the selected clients and returns their number.
+    pub(super) fn kill(&self, selection: &ClientFilter) -> u64 {
+        // Do not count clients that were already killed but whose Sessions have not exited yet.
+        let clients = self.entries.borrow();
+        let living = clients.values().filter(|entry| !entry.signal.is_killed());
+        let meant = living.filter(|entry| selection.matches(&entry.info.borrow()));
+        meant.map(|entry| entry.signal.kill()).count() as u64
+    }
+
+    /// Closes clients that have been idle for more than `idle` ms, or have left replies unread for
+    /// more than `unread` ms.
+    pub(super) fn close_timed_out(&self, now: Millis, idle: u64, unread: u64) {
+        // The time of the last activity is only accurate to one tick.
+        let idle_max = idle + bucket::TICK.as_millis() as u64;
+        let since = |then: Millis| now.0.saturating_sub(then.0);
+        for entry in self.entries.borrow().values() {
+            let info = entry.info.borrow();
+            if entry.unread_since.get().is_some_and(|then| since(then) > unread) {
+                log::warn!(
+                    target: "session",
+                    "closing client {} at {}: it has left replies unread for {unread} ms",
+                    info.id, info.address
+                );
+                entry.signal.kill();
+            } else if idle > 0
+                && !info.monitor
+                && !info.topics.any()
+                && entry.awaits_request.get()
+                && entry.unread_since.get().is_none()
+                && since(info.active_at) > idle_max
+            {
+                log::debug!(target: "session", "closing client {}: it is idle", info.id);
+                entry.signal.kill();
+            }
+        }
+    }
+}
+
+impl WorkerState {
+    /// Registers a new Session.
+    pub fn register(self: &Rc<WorkerState>, client: &Client) -> ClientRegistration {
+        let entry = Rc::new(ClientEntry {
+            info: RefCell::new(client.info()),
+            login: Login::default(),
+            topics: RefCell::default(),
+            unread_since: Cell::new(None),
+            awaits_request: Cell::new(false),
+            signal: Signal::default(),
+            waker: BlockedWaker::default(),
+            output: RefCell::default(),
+            slot: Rc::default(),
+        });
+        if self.clients.draining.get() {
+            entry.signal.raise();
+        }
+        self.clients.entries.borrow_mut().insert(client.id, entry.clone());
+        ClientRegistration { local: self.clone(), client: client.id, entry }
+    }
+
+    /// Returns the output buffer of a client of this thread.
+    pub(super) fn output_of(&self, client: u64) -> Option<Rc<OutputBuffer>> {
+        self.clients.entries.borrow().get(&client)?.output.borrow().upgrade()
+    }
+
+    /// Returns whether the Sessions are being drained for shutdown.
+    pub fn is_draining(&self) -> bool {
+        self.clients.draining.get()
+    }
+
+    /// Makes every Session close after it has replied to the requests that it has read.
+    pub fn drain(&self) {
+        self.clients.draining.set(true);
+        self.pauses.end();
+        self.clients.entries.borrow().values().for_each(|entry| entry.signal.raise());
+    }
+}
+
+impl Signal {
+    /// Closes the Session after it has replied to the requests that it has read. This cannot be
+    /// undone.
+    pub fn raise(&self) {
+        self.raised.set(true);
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+
+    /// Closes the Session immediately, even in the middle of a command.
+    pub fn kill(&self) {
+        self.killed.set(true);
+        self.raise();
+    }
+
+    /// Returns whether the Session must close immediately.
+    #[inline]
+    pub fn is_killed(&self) -> bool {
+        self.killed.get()
+    }
+
+    /// Returns whether the signal is raised. If not, registers `context` to be woken when it is.
+    #[inline]
+    pub fn poll(&self, context: &Context<'_>) -> bool {
+        if self.raised.get() {
+            return true;
+        }
+        self.wake_on_raise(context);
+        false
+    }
+
+    /// Returns whether the Session was killed. If not, registers `context` to be woken by the
+    /// signal.
+    #[inline]
+    pub fn poll_kill(&self, context: &Context<'_>) -> bool {
+        if self.killed.get() {
+            return true;
+        }
+        self.wake_on_raise(context);
+        false
+    }
+
+    fn wake_on_raise(&self, context: &Context<'_>) {
+        let mut waker = self.waker.borrow_mut();
+        if !waker.as_ref().is_some_and(|known| known.will_wake(context.waker())) {
+            *waker = Some(context.waker().clone());
+        }
+    }
+}
+
+impl Drop for ClientRegistration {
+    fn drop(&mut self) {
+        self.local.clients.entries.borrow_mut().remove(&self.client);
+        self.local.logins.unauthenticated.borrow_mut().remove(&self.client);
+        self.local.monitors.forget(self.client);
+        self.local.setup.connected.fetch_sub(1, Ordering::Relaxed);
+    }
+}

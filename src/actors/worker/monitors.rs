@@ -1,0 +1,78 @@
+//! `MONITOR`: clients that receive a feed of all commands.
+
+use super::WorkerState;
+use crate::actors::bucket::BucketQuery;
+use quorate_commands::argv::Argv;
+use quorate_commands::client::Client;
+use quorate_commands::node_query::{ClientFilter, WorkerRequest};
+use std::cell::RefCell;
+use std::sync::Arc;
+use tokio::sync::mpsc::{self, error::TrySendError};
+
+/// The number of commands by which a monitor may lag before it is disconnected.
+pub const MONITOR_QUEUE: usize = 16 << 10;
+
+/// The channel to a monitor, with one line per command.
+pub type Feed = mpsc::Sender<Arc<[u8]>>;
+
+/// The monitors and their client ids.
+#[derive(Debug, Default)]
+pub(super) struct Monitors(RefCell<Vec<(u64, Feed)>>);
+
+impl Monitors {
+    /// Removes a client that has disconnected.
+    pub(super) fn forget(&self, gone: u64) {
+        self.0.borrow_mut().retain(|(client, _)| *client != gone);
+    }
+}
+
+impl WorkerState {
+    /// Sends all further commands to `feed`, until its receiver is dropped.
+    pub fn add_monitor(&self, client: u64, feed: Feed) {
+        self.monitors.0.borrow_mut().push((client, feed));
+    }
+
+    /// Returns whether any monitor is registered.
+    #[inline]
+    pub fn has_monitors(&self) -> bool {
+        !self.monitors.0.borrow().is_empty()
+    }
+
+    /// Sends a command to the monitors, and disconnects any whose queue is full.
+    pub fn feed_monitors(&self, client: &Client, argv: Argv<'_>) {
+        let now = (self.setup.clock)().wall;
+        let (secs, millis) = (now.0 / 1000, now.0 % 1000);
+        let begin = format!("+{secs}.{millis:03}000 [{} {}]", client.table, client.address);
+        let mut line = begin.into_bytes();
+        for word in argv.from(0) {
+            line.extend_from_slice(b" \"");
+            for &byte in word {
+                match byte {
+                    b'\\' | b'"' => line.extend_from_slice(&[b'\\', byte]),
+                    b'\n' => line.extend_from_slice(b"\\n"),
+                    b'\r' => line.extend_from_slice(b"\\r"),
+                    b'\t' => line.extend_from_slice(b"\\t"),
+                    7 => line.extend_from_slice(b"\\a"),
+                    8 => line.extend_from_slice(b"\\b"),
+                    b' '..=b'~' => line.push(byte),
+                    _ => line.extend_from_slice(format!("\\x{byte:02x}").as_bytes()),
+                }
+            }
+            line.push(b'"');
+        }
+        line.extend_from_slice(b"\r\n");
+        let line: Arc<[u8]> = line.into();
+        self.monitors.0.borrow_mut().retain(|(client, feed)| match feed.try_send(line.clone()) {
+            Ok(()) => true,
+            Err(TrySendError::Closed(_)) => false,
+            Err(TrySendError::Full(_)) => {
+                log::warn!(target: "session", "closing client {client}: it monitors and does not read");
+                let selection = ClientFilter { ids: Some(vec![*client]), ..ClientFilter::default() };
+                for bucket in &self.router.buckets {
+                    bucket.do_send(BucketQuery(WorkerRequest::Kill(selection.clone())));
+                }
+                false
+            }
+        });
+    }
+}

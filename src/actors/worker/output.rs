@@ -1,0 +1,352 @@
+//! A client's output buffer: the replies that its socket has not accepted yet.
+//!
+//! A client may write its whole pipeline before it reads any reply, so a Session that blocked on
+//! each write would deadlock. The Session instead keeps reading and buffers the excess here. The
+//! buffer is flushed whenever the Session's task runs and the socket is writable, regardless of the
+//! operation that the Session is awaiting.
+//!
+//! Other tasks push pub/sub messages into the buffer. The messages of one turn are sent in one
+//! write.
+
+use super::{ClientEntry, WorkerState};
+use quorate_base::ids::Millis;
+use quorate_commands::reply::Reply;
+use quorate_transport::stream::Writer;
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+/// The minimum capacity of a buffer chunk, in bytes, so that small replies share a chunk.
+const PIECE_BYTES: usize = 16 << 10;
+
+/// The write half of a connection, with its unsent replies and messages.
+#[derive(Debug)]
+pub struct OutputBuffer {
+    stream: Writer,
+    entry: Rc<ClientEntry>,
+    local: Rc<WorkerState>,
+    pieces: RefCell<VecDeque<Vec<u8>>>,
+    /// The number of bytes of the first chunk that have been written.
+    begun: Cell<usize>,
+    /// The number of buffered bytes that have not been written.
+    unsent: Cell<usize>,
+    /// The total number of bytes written from the buffer.
+    taken: Cell<u64>,
+    failed: Cell<Option<io::ErrorKind>>,
+    messages: PushMessages,
+}
+
+/// The push messages for the client.
+#[derive(Debug, Default)]
+struct PushMessages {
+    /// The encoded messages, which are sent at the end of the turn.
+    waiting: RefCell<Vec<u8>>,
+    /// Holds messages back until a reply, such as a subscription confirmation, has been sent.
+    hold: Cell<Hold>,
+    /// Whether the client uses RESP3.
+    resp3: Cell<bool>,
+    /// The time since which the pending output has exceeded the soft limit.
+    over_soft_since: Cell<Option<Millis>>,
+    /// The waker of the Session's task, which must flush the messages that the socket did not
+    /// accept.
+    task: RefCell<Option<Waker>>,
+    has_task: Cell<bool>,
+    /// Whether the client has subscriptions, so that the pub/sub output limits apply.
+    is_subscriber: Cell<bool>,
+}
+
+/// Whether push messages are held back behind a reply.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Hold {
+    #[default]
+    None,
+    /// Messages are held while the reply is being produced.
+    Reply,
+    /// Messages are released after the next send, which contains the reply.
+    NextReply,
+}
+
+/// The output buffer limits for subscribers (`client-output-buffer-limit pubsub`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OutputLimit {
+    /// The size in bytes above which the client is closed at once, or 0 for no limit.
+    pub hard: usize,
+    /// The size in bytes that the buffer may exceed for at most `soft_ms`, or 0 for no limit.
+    pub soft: usize,
+    /// The grace period of the soft limit, in ms.
+    pub soft_ms: u64,
+}
+
+impl OutputLimit {
+    /// Returns a size in bytes up to which neither limit needs checking.
+    #[inline]
+    fn least(&self) -> usize {
+        // A limit of 0 means no limit, and wraps to the maximum.
+        self.soft.wrapping_sub(1).min(self.hard.wrapping_sub(1))
+    }
+}
+
+impl OutputBuffer {
+    /// Creates the buffer for a new connection.
+    pub fn new(stream: Writer, entry: Rc<ClientEntry>, local: Rc<WorkerState>) -> OutputBuffer {
+        OutputBuffer {
+            stream,
+            entry,
+            local,
+            pieces: RefCell::default(),
+            begun: Cell::default(),
+            unsent: Cell::default(),
+            taken: Cell::default(),
+            failed: Cell::default(),
+            messages: PushMessages::default(),
+        }
+    }
+
+    /// Returns the number of bytes waiting for the client to read.
+    #[inline]
+    pub fn unsent(&self) -> usize {
+        self.unsent.get()
+    }
+
+    /// Returns the bytes of push messages that are waiting for the end of the turn.
+    pub fn waiting(&self) -> usize {
+        self.messages.waiting.borrow().len()
+    }
+
+    /// Returns the total number of bytes that were buffered and later written.
+    pub fn taken(&self) -> u64 {
+        self.taken.get()
+    }
+
+    /// Writes `bytes`, and buffers the part that the socket does not accept.
+    ///
+    /// # Errors
+    /// Any socket error, including one from flushing earlier output.
+    pub fn send(&self, mut bytes: &[u8]) -> io::Result<()> {
+        if let Some(kind) = self.failed.get() {
+            return Err(kind.into());
+        }
+        while self.unsent.get() == 0 && !bytes.is_empty() {
+            match self.stream.try_write(bytes) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(written) => bytes = &bytes[written..],
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) => return Err(error),
+            }
+        }
+        if !bytes.is_empty() {
+            self.buffer(bytes);
+        }
+        if self.messages.hold.get() == Hold::NextReply {
+            self.messages.hold.set(Hold::None);
+            self.send_messages();
+        }
+        Ok(())
+    }
+
+    /// Sets the protocol version for later push messages.
+    #[inline]
+    pub fn set_resp3(&self, resp3: bool) {
+        self.messages.resp3.set(resp3);
+    }
+
+    /// Returns whether the client uses RESP3.
+    #[inline]
+    pub fn reads_resp3(&self) -> bool {
+        self.messages.resp3.get()
+    }
+
+    /// Holds push messages back until a reply, such as a subscription confirmation, has been sent.
+    pub fn hold_messages(&self) {
+        self.messages.hold.set(Hold::Reply);
+        self.messages.has_task.set(true);
+    }
+
+    /// Sets whether the client has subscriptions.
+    pub fn subscribe(&self, is_subscriber: bool) {
+        self.messages.is_subscriber.set(is_subscriber);
+    }
+
+    /// Makes the Session's task responsible for flushing push messages that the socket does not
+    /// accept.
+    pub fn listen(&self) {
+        self.messages.has_task.set(true);
+    }
+
+    /// Notifies a RESP3 client that the target of its tracking redirect has disconnected.
+    pub fn notify_redirect_broken(&self, other: u64) {
+        if self.reads_resp3() {
+            let mut message = Vec::new();
+            let mut reply = Reply::new(&mut message, true);
+            reply.push(2);
+            reply.bulk(b"tracking-redir-broken");
+            reply.int(other.cast_signed());
+            self.push(&message);
+            self.send_messages();
+        }
+    }
+
+    /// Stops holding push messages and sends them now.
+    pub fn free_messages(&self) {
+        self.messages.hold.set(Hold::None);
+        self.send_messages();
+    }
+
+    /// Releases the held messages after the next send, which contains the subscription
+    /// confirmation.
+    pub fn release_messages(&self) {
+        self.messages.hold.set(Hold::NextReply);
+    }
+
+    /// Queues a push message. Returns true if it is the first since the last flush, in which case
+    /// the caller must schedule one.
+    #[inline]
+    pub fn push(&self, message: &[u8]) -> bool {
+        let mut waiting = self.messages.waiting.borrow_mut();
+        let is_first = waiting.is_empty();
+        waiting.extend_from_slice(message);
+        let bytes = waiting.len() + self.unsent.get();
+        let limit = match self.messages.is_subscriber.get() {
+            true => self.local.unread_limit(),
+            // The client receives only invalidations besides its replies, so the normal limit
+            // applies.
+            false => {
+                OutputLimit { hard: self.local.setup.limits.output_buffer, soft: 0, soft_ms: 0 }
+            }
+        };
+        if bytes > limit.least() {
+            drop(waiting);
+            self.enforce_limit(bytes, limit);
+        }
+        is_first
+    }
+
+    /// Closes the client if its pending output exceeds the limits.
+    #[cold]
+    fn enforce_limit(&self, bytes: usize, limit: OutputLimit) {
+        let now = self.local.now();
+        let since = self.messages.over_soft_since.get().unwrap_or(now);
+        let for_ms = now.0.saturating_sub(since.0);
+        let is_many = limit.soft > 0 && bytes > limit.soft;
+        self.messages.over_soft_since.set(is_many.then_some(since));
+        let is_too_much = limit.hard > 0 && bytes > limit.hard;
+        if (is_too_much || is_many && for_ms > limit.soft_ms) && !self.entry.signal.is_killed() {
+            let info = self.entry.info.borrow();
+            log::warn!(
+                target: "session",
+                "closing client {} at {}: it is told of something and has left {bytes} bytes unread",
+                info.id, info.address
+            );
+            self.entry.signal.kill();
+        }
+        if self.entry.signal.is_killed() {
+            self.messages.waiting.take();
+        }
+    }
+
+    /// Sends the queued push messages unless they are held, and recycles their buffer.
+    pub fn send_messages(&self) {
+        if self.messages.hold.get() != Hold::None || self.messages.waiting.borrow().is_empty() {
+            return;
+        }
+        let messages = self.messages.waiting.take();
+        self.local.counters.borrow_mut().bytes_out += messages.len() as u64;
+        // Report the socket error to the Session.
+        if let Err(error) = self.send(&messages) {
+            self.failed.set(Some(error.kind()));
+            self.entry.signal.kill();
+        }
+        if self.unsent.get() > 0 {
+            // The Session's task flushes the rest.
+            self.messages.task.borrow().iter().for_each(Waker::wake_by_ref);
+        } else {
+            self.messages.over_soft_since.set(None);
+        }
+        self.local.recycle_messages(messages);
+    }
+
+    #[cold]
+    fn buffer(&self, bytes: &[u8]) {
+        if self.unsent.get() == 0 {
+            self.entry.unread_since.set(Some(self.local.setup.steady()));
+        }
+        self.unsent.set(self.unsent.get() + bytes.len());
+        let mut pieces = self.pieces.borrow_mut();
+        match pieces.back_mut().filter(|last| last.len() + bytes.len() <= PIECE_BYTES) {
+            Some(last) => last.extend_from_slice(bytes),
+            None => {
+                let mut piece = Vec::with_capacity(bytes.len().max(PIECE_BYTES));
+                piece.extend_from_slice(bytes);
+                pieces.push_back(piece);
+            }
+        }
+    }
+
+    /// Flushes buffered output, and returns `Pending` while some remains. A socket error is
+    /// reported by the next send.
+    pub fn poll(&self, context: &mut Context<'_>) -> Poll<()> {
+        while self.unsent.get() > 0 {
+            let written = match self.stream.poll_ready(context) {
+                Poll::Pending => return Poll::Pending,
+                Poll::Ready(Err(error)) => Err(error),
+                Poll::Ready(Ok(())) => self.write_some(),
+            };
+            match written {
+                Ok(()) => {
+                    self.entry.unread_since.set(Some(self.local.setup.steady()));
+                    if self.unsent.get() <= self.local.unread_limit().soft {
+                        self.messages.over_soft_since.set(None);
+                    }
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(error) => {
+                    self.failed.set(Some(error.kind()));
+                    self.pieces.borrow_mut().clear();
+                    self.unsent.set(0);
+                }
+            }
+        }
+        self.entry.unread_since.set(None);
+        Poll::Ready(())
+    }
+
+    /// Writes as much of the first chunk as the socket accepts.
+    fn write_some(&self) -> io::Result<()> {
+        let mut pieces = self.pieces.borrow_mut();
+        let Some(first) = pieces.front() else { return Ok(()) };
+        let begun = self.begun.get();
+        let written = self.stream.try_write(&first[begun..])?;
+        if written == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        self.unsent.set(self.unsent.get() - written);
+        self.taken.set(self.taken.get() + written as u64);
+        if begun + written < first.len() {
+            self.begun.set(begun + written);
+        } else {
+            self.begun.set(0);
+            pieces.pop_front();
+        }
+        Ok(())
+    }
+
+    /// Runs a future, and flushes buffered output whenever the future is pending.
+    pub async fn flush_during<F: Future>(&self, future: F) -> F::Output {
+        let mut future = pin!(future);
+        poll_fn(|context| {
+            let polled = future.as_mut().poll(context);
+            if self.messages.has_task.get() {
+                self.messages.task.borrow_mut().get_or_insert_with(|| context.waker().clone());
+            }
+            if polled.is_pending() && self.unsent.get() > 0 {
+                let _ = self.poll(context);
+            }
+            polled
+        })
+        .await
+    }
+}

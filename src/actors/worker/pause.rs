@@ -1,0 +1,91 @@
+//! `CLIENT PAUSE`: the commands that are paused, the deadline, and the Sessions to wake afterwards.
+
+use super::WorkerState;
+use quorate_base::ids::Millis;
+use quorate_commands::spec::Spec;
+use quorate_commands::transaction::Queue;
+use std::cell::{Cell, RefCell};
+use std::task::{Context, Waker};
+
+/// The deadline and scope of a pause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Pause {
+    pub(super) until: Millis,
+    pub(super) writes_only: bool,
+}
+
+impl Pause {
+    /// Combines two pauses, using the later deadline and the stricter scope.
+    fn and(self, other: Pause) -> Pause {
+        Pause {
+            until: self.until.max(other.until),
+            writes_only: self.writes_only && other.writes_only,
+        }
+    }
+}
+
+/// A worker thread's current pause, and the Sessions waiting for it to end.
+#[derive(Debug, Default)]
+pub(super) struct Pauses {
+    pause: Cell<Option<Pause>>,
+    paused: RefCell<Vec<Waker>>,
+    /// The number of paused Sessions.
+    blocked: Cell<u64>,
+}
+
+impl Pauses {
+    /// Returns the number of paused Sessions.
+    pub(super) fn blocked(&self) -> u64 {
+        self.blocked.get()
+    }
+
+    /// Starts a pause, combining it with any pause in force.
+    pub(super) fn begin(&self, pause: Pause, now: Millis) {
+        let before = self.pause.get().filter(|pause| pause.until > now);
+        self.pause.set(Some(before.map_or(pause, |before| before.and(pause))));
+    }
+
+    /// Ends the pause and wakes the paused Sessions.
+    pub(super) fn end(&self) {
+        self.pause.set(None);
+        self.paused.take().into_iter().for_each(Waker::wake);
+    }
+
+    /// Ends the pause if its deadline has passed.
+    pub(super) fn expire(&self, now: Millis) {
+        if self.pause.get().is_some_and(|pause| pause.until <= now) {
+            self.end();
+        }
+    }
+}
+
+impl WorkerState {
+    /// Returns whether a command must wait for the pause to end.
+    #[inline]
+    pub fn is_paused(&self, spec: &Spec, queue: Option<&Queue>) -> bool {
+        self.pauses.pause.get().is_some_and(|pause| {
+            let writes = spec.may_write() || spec.is_exec() && queue.is_some_and(Queue::writes);
+            writes || !pause.writes_only
+        })
+    }
+
+    /// Returns whether a pause of writes only is in force.
+    pub fn pauses_writes_only(&self) -> bool {
+        self.pauses.pause.get().is_some_and(|pause| pause.writes_only)
+    }
+
+    /// Increments or decrements the number of paused Sessions.
+    pub fn count_paused(&self, blocked: bool) {
+        let count = self.pauses.blocked.get();
+        self.pauses.blocked.set(if blocked { count + 1 } else { count.saturating_sub(1) });
+    }
+
+    /// Returns whether a pause is in force. If so, registers `context` to be woken when it ends.
+    pub fn poll_pause(&self, context: &Context<'_>) -> bool {
+        let paused = self.pauses.pause.get().is_some();
+        if paused {
+            self.pauses.paused.borrow_mut().push(context.waker().clone());
+        }
+        paused
+    }
+}

@@ -1,0 +1,651 @@
+//! Pub/sub on a worker thread: its subscription table ([`SubscriptionTable`]), and the sending and delivery
+//! of messages.
+//!
+//! A published message is appended at once to the [`OutputBuffer`] of each subscriber on this thread, and
+//! to a [`PublishBatch`] for each node with other subscribers. The first message queues a [`FlushPubSub`] for
+//! the Bucket. The Bucket runs after all Sessions that had input, and flushes both kinds of buffer.
+//!
+//! Nodes acknowledge each batch. The unacknowledged bytes per node are bounded: above the limit,
+//! this thread's clients wait. Batches in flight when a link breaks are counted as lost.
+
+use super::output::{OutputBuffer, OutputLimit};
+use super::{WorkerSetup, WorkerState};
+use crate::actors::bucket::{FlushPubSub, PubSubAck};
+use crate::actors::peer::SendPacket;
+use crate::actors::router::Router;
+use bytes::Bytes;
+use quorate_base::ids::{Incarnation, NodeId};
+use quorate_commands::pubsub::message;
+use quorate_commands::reply::Reply;
+use quorate_commands::settings::Settings;
+use quorate_pubsub::updates::{
+    SharedSettings, SubscriberCount, SubscriptionUpdate, UpdateAcks, UpdateRecipient,
+};
+use quorate_pubsub::{
+    MessageCounts, PublishBatch, PublishedMessage, Recipients, SendWindow, SubscriptionTable,
+    TopicKind, WorkerId, worker_bit,
+};
+use quorate_store::events::{EventClasses, KeyEvent};
+use quorate_wire::Packet;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+/// The size in bytes at which a new publish batch is started.
+const PUBLISH_BATCH_BYTES: usize = 1 << 20;
+
+/// A thread that has stalled for this many ms may have missed subscription updates. This is shorter
+/// than the time for which senders wait for its acknowledgement.
+const STALL_MS: u64 = 200;
+
+/// The maximum number of spare message buffers. The next constant is the maximum capacity of each.
+const SPARES_MAX: usize = 1 << 10;
+const SPARE_BYTES_MAX: usize = 64 << 10;
+
+/// A worker thread's pub/sub state.
+#[derive(Debug)]
+pub(super) struct PubSubState {
+    own: WorkerId,
+    exchange: RefCell<SubscriptionTable<Rc<OutputBuffer>>>,
+    announcements: RefCell<UpdateAcks>,
+    /// The pending batches for each node. This node's entry is for its other threads.
+    posts: RefCell<BTreeMap<NodeId, Vec<PublishBatch>>>,
+    windows: RefCell<BTreeMap<NodeId, SendWindow>>,
+    is_backlogged: Cell<bool>,
+    /// The output buffers that have unsent messages.
+    pending_outputs: RefCell<Vec<Rc<OutputBuffer>>>,
+    flush_scheduled: Cell<bool>,
+    /// The Sessions waiting for the acknowledgement of a subscription update or of published
+    /// messages.
+    waiting: RefCell<Vec<Waker>>,
+    spares: RefCell<Vec<Vec<u8>>>,
+    /// The monotonic time of the last stall check, in ms.
+    awake_at: Cell<u64>,
+    /// Whether the thread has stalled since it last synchronised with the other threads and nodes.
+    has_stalled: Cell<bool>,
+    counts: Cell<MessageCounts>,
+    pub(super) unread: Cell<OutputLimit>,
+    pub(super) events: Cell<EventClasses>,
+    /// This thread's copy of the cluster-wide settings.
+    settings: RefCell<Option<SharedSettings>>,
+    /// Whether the settings were changed on this thread and must be broadcast.
+    has_settings: Cell<bool>,
+    /// Whether the next subscription update must request a sync, because a client needs all earlier
+    /// changes.
+    needs_sync: Cell<bool>,
+}
+
+/// Returns a batch that invalidates all keys.
+fn gap() -> PublishBatch {
+    let mut gap = PublishBatch::default();
+    gap.push(PublishedMessage {
+        workers: u64::MAX,
+        kind: TopicKind::Change,
+        channel: b"",
+        payload: super::tracking::ALL_KEYS,
+    });
+    gap
+}
+
+impl PubSubState {
+    pub(super) fn new(router: &Router, own: usize, setup: &WorkerSetup) -> PubSubState {
+        let worker = own as u16;
+        let own = WorkerId { node: router.node, worker };
+        let mut announcements = UpdateAcks::default();
+        let others = (0..router.buckets.len() as u16).filter(|other| *other != worker);
+        others.for_each(|other| announcements.join(UpdateRecipient::Worker(other)));
+        PubSubState {
+            own,
+            exchange: RefCell::new(SubscriptionTable::new(own, setup.hasher.hash(b"channels"))),
+            announcements: RefCell::new(announcements),
+            posts: RefCell::default(),
+            windows: RefCell::default(),
+            is_backlogged: Cell::default(),
+            pending_outputs: RefCell::default(),
+            flush_scheduled: Cell::default(),
+            waiting: RefCell::default(),
+            spares: RefCell::default(),
+            awake_at: Cell::new((setup.clock)().mono),
+            has_stalled: Cell::default(),
+            counts: Cell::default(),
+            unread: Cell::default(),
+            events: Cell::default(),
+            settings: RefCell::default(),
+            has_settings: Cell::default(),
+            needs_sync: Cell::default(),
+        }
+    }
+
+    fn count(&self, count: impl FnOnce(&mut MessageCounts)) {
+        let mut counts = self.counts.get();
+        count(&mut counts);
+        self.counts.set(counts);
+    }
+
+    fn wake_all(&self) {
+        self.waiting.take().into_iter().for_each(Waker::wake);
+    }
+
+    /// Delivers a message to this thread's subscribers of one topic.
+    fn deliver(
+        &self,
+        message: &PublishedMessage<'_>,
+        pattern: Option<&[u8]>,
+        to: &BTreeMap<u64, Rc<OutputBuffer>>,
+    ) {
+        // The RESP2 and RESP3 encodings, each built on first use.
+        let mut forms = [Vec::new(), Vec::new()];
+        for outlet in to.values() {
+            let resp3 = outlet.reads_resp3();
+            let form = &mut forms[usize::from(resp3)];
+            if form.is_empty() {
+                *form = self.spares.borrow_mut().pop().unwrap_or_default();
+                let PublishedMessage { kind, channel, payload, .. } = *message;
+                self::message(kind, pattern, channel, payload, &mut Reply::new(form, resp3));
+            }
+            if outlet.push(form) {
+                self.pending_outputs.borrow_mut().push(outlet.clone());
+            }
+        }
+        forms.into_iter().for_each(|form| self.recycle(form));
+        self.count(|counts| counts.delivered += to.len() as u64);
+    }
+
+    fn recycle(&self, mut buffer: Vec<u8>) {
+        let mut spares = self.spares.borrow_mut();
+        if (1..=SPARE_BYTES_MAX).contains(&buffer.capacity()) && spares.len() < SPARES_MAX {
+            buffer.clear();
+            spares.push(buffer);
+        }
+    }
+
+    /// Removes the matching batches from a node's send window. Returns the number of messages in
+    /// them.
+    fn acknowledge(&self, node: NodeId, is_settled: impl Fn(u64) -> bool) -> u32 {
+        self.windows.borrow_mut().get_mut(&node).map_or(0, |to| to.remove_batches(is_settled))
+    }
+
+    fn update_backpressure(&self) {
+        let is_backlogged = self.windows.borrow().values().any(SendWindow::is_full);
+        if self.is_backlogged.replace(is_backlogged) && !is_backlogged {
+            self.wake_all();
+        }
+    }
+}
+
+impl WorkerState {
+    /// Publishes a message. Returns the number of subscribers in the cluster.
+    pub fn publish(&self, kind: TopicKind, channel: &[u8], payload: &[u8]) -> u64 {
+        let pubsub = &self.pubsub;
+        let mut message = PublishedMessage { workers: 0, kind, channel, payload };
+        let exchange = pubsub.exchange.borrow();
+        let reached = exchange.publish(kind, channel, |pattern, to| match kind {
+            TopicKind::Change => {}
+            _ => pubsub.deliver(&message, pattern, to),
+        });
+        drop(exchange);
+        if kind == TopicKind::Change {
+            self.on_key_changes(payload);
+        }
+        let Recipients { clients, nodes, missed } = reached;
+        for (node, arbiters) in nodes {
+            message.workers = arbiters;
+            let mut posts = pubsub.posts.borrow_mut();
+            let posts = posts.entry(node).or_default();
+            match posts.last_mut().filter(|last| last.bytes.len() < PUBLISH_BATCH_BYTES) {
+                Some(last) => last.push(message),
+                None => {
+                    let mut post = PublishBatch::default();
+                    post.push(message);
+                    posts.push(post);
+                }
+            }
+        }
+        if kind != TopicKind::Change {
+            pubsub.count(|counts| {
+                counts.published += 1;
+                counts.lost += u64::from(missed);
+            });
+        }
+        if clients > 0 {
+            self.schedule_flush();
+        }
+        clients
+    }
+
+    /// Schedules a flush of messages and subscription updates after the current turn.
+    fn schedule_flush(&self) {
+        if !self.pubsub.flush_scheduled.replace(true) {
+            self.bucket.do_send(FlushPubSub);
+        }
+    }
+
+    /// Sends the pending subscription updates and messages.
+    pub fn flush_pubsub(self: &Rc<WorkerState>) {
+        self.pubsub.flush_scheduled.set(false);
+        if self.has_announcement() {
+            let (has_settings, asks) =
+                (self.pubsub.has_settings.take(), self.pubsub.needs_sync.take());
+            loop {
+                let mut exchange = self.pubsub.exchange.borrow_mut();
+                let (audiences, is_last) = (exchange.take_changes(), !exchange.has_changed());
+                drop(exchange);
+                self.announce(audiences, has_settings, asks, is_last);
+                if is_last {
+                    break;
+                }
+            }
+        }
+        self.queue_gap_notices();
+        let posts = self.pubsub.posts.take();
+        for (node, posts) in posts {
+            posts.into_iter().for_each(|post| self.send_batch(node, post));
+        }
+        // Sending these does not schedule another flush.
+        let mut outlets = self.pubsub.pending_outputs.take();
+        outlets.iter().for_each(|outlet| outlet.send_messages());
+        outlets.clear();
+        self.pubsub.pending_outputs.replace(outlets);
+    }
+
+    /// Queues an invalidation of all keys for each node that has missed key changes, once its send
+    /// window has space.
+    fn queue_gap_notices(&self) {
+        let mut windows = self.pubsub.windows.borrow_mut();
+        for (node, to) in windows.iter_mut() {
+            if to.take_gap(false) {
+                self.pubsub.posts.borrow_mut().entry(*node).or_default().insert(0, gap());
+            }
+        }
+    }
+
+    /// Answers a node's sync request: sends all pending changes, and an invalidation of all keys if
+    /// some were dropped.
+    pub fn answer_sync(self: &Rc<WorkerState>, node: NodeId) {
+        self.flush_pubsub();
+        let mut windows = self.pubsub.windows.borrow_mut();
+        let Some(to) = windows.get_mut(&node) else { return };
+        if to.take_gap(true) {
+            let gap = gap();
+            let number = to.send_anyway(gap.bytes.len(), gap.messages);
+            drop(windows);
+            self.transmit_batch(node, number, gap);
+        }
+    }
+
+    fn send_batch(self: &Rc<WorkerState>, node: NodeId, post: PublishBatch) {
+        let mut windows = self.pubsub.windows.borrow_mut();
+        let number = windows.entry(node).or_default().send(post.bytes.len(), post.messages);
+        drop(windows);
+        match number {
+            Some(number) => self.transmit_batch(node, number, post),
+            None => self.pubsub.count(|counts| counts.lost += u64::from(post.messages)),
+        }
+    }
+
+    fn transmit_batch(self: &Rc<WorkerState>, node: NodeId, number: u64, post: PublishBatch) {
+        self.pubsub.update_backpressure();
+        let worker = self.pubsub.own.worker;
+        if node == self.router.node {
+            let taken = self.router.deliver_messages(Some(worker), post.workers, post.bytes.into());
+            let local = self.clone();
+            actix_rt::spawn(async move {
+                taken.await;
+                local.on_batch_ack(node, number);
+            });
+        } else if let Some(peer) = self.router.peers.get(&node) {
+            let PublishBatch { bytes, workers, .. } = post;
+            let bytes = serde_bytes::ByteBuf::from(bytes);
+            peer.do_send(SendPacket(Packet::Published { worker, number, workers, bytes }));
+        }
+    }
+
+    /// Broadcasts this thread's subscriber counts to all other worker threads in the cluster.
+    fn announce(
+        self: &Rc<WorkerState>,
+        audiences: Vec<SubscriberCount>,
+        has_settings: bool,
+        asks: bool,
+        is_last: bool,
+    ) {
+        // Only the last part of an update is numbered, so its acknowledgement covers all parts.
+        let number = match is_last {
+            true => self.pubsub.announcements.borrow_mut().next_number(),
+            false => 0,
+        };
+        let arbiter = self.pubsub.own.worker;
+        let settings = self.pubsub.settings.borrow().clone().filter(|_| has_settings);
+        let announcement = SubscriptionUpdate {
+            arbiter,
+            number,
+            begins: false,
+            ends: false,
+            asks,
+            audiences,
+            settings,
+        };
+        let learnt = self.router.broadcast_subscriptions(self.router.node, announcement.clone());
+        let bucket = self.bucket.clone();
+        actix_rt::spawn(async move {
+            learnt.await;
+            // Go through the mailbox, so that messages that the other threads sent earlier are
+            // handled first.
+            bucket.do_send(PubSubAck::LocalUpdate(number));
+        });
+        for peer in self.router.peers.values() {
+            peer.do_send(SendPacket(Packet::SubscriptionUpdate(announcement.clone())));
+        }
+        // If there are no recipients, the update counts as acknowledged already.
+        self.pubsub.wake_all();
+    }
+
+    /// Subscribes a client of this thread to a topic.
+    pub fn subscribe(&self, kind: TopicKind, name: &[u8], client: u64, outlet: &Rc<OutputBuffer>) {
+        self.pubsub.exchange.borrow_mut().subscribe(kind, name, client, outlet.clone());
+        self.schedule_flush();
+    }
+
+    /// Unsubscribes a client of this thread from a topic.
+    pub fn unsubscribe(&self, kind: TopicKind, name: &[u8], client: u64) {
+        self.pubsub.exchange.borrow_mut().unsubscribe(kind, name, client);
+        self.schedule_flush();
+    }
+
+    /// Returns the number of the subscription update that covers all changes so far.
+    pub fn next_announcement(&self) -> u64 {
+        let last = self.pubsub.announcements.borrow().last();
+        last + u64::from(self.has_announcement())
+    }
+
+    fn has_announcement(&self) -> bool {
+        self.pubsub.needs_sync.get()
+            || self.pubsub.has_settings.get()
+            || self.pubsub.exchange.borrow().has_changed()
+    }
+
+    /// Broadcasts the cluster-wide settings among `approved` to all nodes. Returns the number of
+    /// the update that carries them, or `None` if there are none.
+    pub fn share_settings(&self, approved: &[(&'static str, String)]) -> Option<u64> {
+        let shared = approved.iter().filter(|(name, _)| Settings::shared(name).is_some());
+        let new: Vec<(String, String)> =
+            shared.map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
+        if new.is_empty() {
+            return None;
+        }
+        let WorkerId { node, worker } = self.pubsub.own;
+        let mut settings = self.pubsub.settings.borrow_mut();
+        let known = settings.get_or_insert_default();
+        known.values.retain(|(name, _)| new.iter().all(|(other, _)| other != name));
+        known.values.extend(new);
+        (known.version, known.by) = (known.version + 1, (node.0, worker));
+        drop(settings);
+        self.pubsub.has_settings.set(true);
+        self.schedule_flush();
+        Some(self.next_announcement())
+    }
+
+    /// Applies cluster-wide settings from another thread, if they are newer.
+    fn apply_settings(&self, settings: &SharedSettings) {
+        let mut known = self.pubsub.settings.borrow_mut();
+        if known.as_ref().is_some_and(|known| !settings.replaces(known)) {
+            return;
+        }
+        *known = Some(settings.clone());
+        drop(known);
+        let of = |(name, value): &(String, String)| Some((Settings::shared(name)?, value.clone()));
+        self.configure(&settings.values.iter().filter_map(of).collect::<Vec<_>>());
+    }
+
+    /// Returns whether any client needs keyspace events or invalidations.
+    pub fn needs_key_events(&self) -> bool {
+        let exchange = self.pubsub.exchange.borrow();
+        self.pubsub.events.get().any() && exchange.has_keyspace_subscribers()
+            || exchange.has_trackers()
+    }
+
+    /// Returns whether this thread has stalled and may have missed new subscriptions elsewhere.
+    pub fn has_stalled(&self) -> bool {
+        if self.router.peers.is_empty() {
+            return false;
+        }
+        let now = (self.setup.clock)().mono;
+        let since = now.saturating_sub(self.pubsub.awake_at.replace(now));
+        if since > STALL_MS {
+            self.pubsub.has_stalled.set(true);
+        }
+        self.pubsub.has_stalled.get()
+    }
+
+    /// Records that this thread has received the updates that it missed during a stall.
+    pub fn has_caught_up(&self) {
+        self.pubsub.has_stalled.set(false);
+    }
+
+    /// Requests that all worker threads in the cluster flush their pending changes. Returns the
+    /// number of the update that carries the request. A thread acknowledges it only after sending
+    /// the changes of all previously acknowledged writes.
+    pub fn request_sync(&self) -> u64 {
+        self.pubsub.needs_sync.set(true);
+        self.schedule_flush();
+        self.next_announcement()
+    }
+
+    /// Returns whether a sync request is pending, so that keyspace events must be flushed now.
+    pub fn is_sync_requested(&self) -> bool {
+        self.pubsub.needs_sync.get()
+    }
+
+    /// Pushes a message to a single client of this thread.
+    pub(super) fn push_to(&self, outlet: &Rc<OutputBuffer>, message: &[u8]) {
+        if outlet.push(message) {
+            self.pubsub.pending_outputs.borrow_mut().push(outlet.clone());
+        }
+        self.schedule_flush();
+    }
+
+    /// Publishes a keyspace event.
+    pub fn publish_event(&self, told: &KeyEvent) {
+        let (KeyEvent { table, event, .. }, Some(key)) = (told, &told.key) else { return };
+        let ((name, class), classes) = (event.name(), self.pubsub.events.get());
+        if !classes.has(class) {
+            return;
+        }
+        let mut channel = Vec::with_capacity(key.len() + 24);
+        let mut publish = |place: &str, about: &[u8], payload: &[u8]| {
+            channel.clear();
+            channel.extend_from_slice(format!("__{place}@{table}__:").as_bytes());
+            channel.extend_from_slice(about);
+            if self.pubsub.exchange.borrow().may_reach(&channel) {
+                self.publish(TopicKind::Channel, &channel, payload);
+            }
+        };
+        if classes.has(b'K') {
+            publish("keyspace", key, name.as_bytes());
+        }
+        if classes.has(b'E') {
+            publish("keyevent", name.as_bytes(), key);
+        }
+    }
+
+    /// Polls until all reachable threads and nodes have acknowledged a subscription update.
+    pub fn poll_acknowledged(&self, number: u64, context: &Context<'_>) -> Poll<()> {
+        self.poll_pubsub(self.pubsub.announcements.borrow().is_acknowledged(number), context)
+    }
+
+    /// Returns whether a send window is full, so that clients must wait.
+    #[inline]
+    pub fn is_backlogged(&self) -> bool {
+        self.pubsub.is_backlogged.get()
+    }
+
+    /// Polls until no send window is full.
+    pub fn poll_window(&self, context: &Context<'_>) -> Poll<()> {
+        self.poll_pubsub(!self.is_backlogged(), context)
+    }
+
+    fn poll_pubsub(&self, is_ready: bool, context: &Context<'_>) -> Poll<()> {
+        if is_ready {
+            return Poll::Ready(());
+        }
+        self.pubsub.waiting.borrow_mut().push(context.waker().clone());
+        Poll::Pending
+    }
+
+    /// Records that this node's other threads have acknowledged a subscription update.
+    pub fn on_local_ack(&self, number: u64) {
+        for other in 0..self.router.buckets.len() as u16 {
+            self.pubsub
+                .announcements
+                .borrow_mut()
+                .acknowledge(UpdateRecipient::Worker(other), number);
+        }
+        self.pubsub.wake_all();
+    }
+
+    /// Records one recipient's acknowledgement of a subscription update.
+    pub fn on_update_ack(&self, hearer: UpdateRecipient, number: u64) {
+        self.pubsub.announcements.borrow_mut().acknowledge(hearer, number);
+        self.pubsub.wake_all();
+    }
+
+    /// Records a node's acknowledgement of a publish batch.
+    pub fn on_batch_ack(&self, node: NodeId, number: u64) {
+        self.pubsub.acknowledge(node, |settled| settled == number);
+        self.pubsub.update_backpressure();
+        if self.pubsub.windows.borrow().get(&node).is_some_and(SendWindow::can_report_gap) {
+            self.schedule_flush();
+        }
+    }
+
+    /// Delivers messages from another thread to this thread's clients.
+    pub fn deliver(self: &Rc<WorkerState>, messages: &Bytes) {
+        let own = worker_bit(self.pubsub.own.worker);
+        let mut rest = &messages[..];
+        while let Some(message) = PublishedMessage::take(&mut rest) {
+            if message.workers & own == 0 {
+                continue;
+            }
+            if message.kind == TopicKind::Change {
+                self.on_key_changes(message.payload);
+            } else {
+                let exchange = self.pubsub.exchange.borrow();
+                let PublishedMessage { kind, channel, .. } = message;
+                exchange.deliver(kind, channel, |pattern, to| {
+                    self.pubsub.deliver(&message, pattern, to);
+                });
+            }
+        }
+        self.schedule_flush();
+    }
+
+    /// Applies a subscription update from another thread or node.
+    pub fn apply_update(&self, node: NodeId, announcement: &SubscriptionUpdate) {
+        self.pubsub.exchange.borrow_mut().apply_update(node, announcement);
+        announcement.settings.iter().for_each(|settings| self.apply_settings(settings));
+    }
+
+    /// Handles a new link to a node, and sends it all of this thread's subscriptions.
+    pub fn pubsub_node_up(&self, node: NodeId, life: Incarnation) {
+        let mut windows = self.pubsub.windows.borrow_mut();
+        let is_anew = windows.entry(node).or_default().on_link_up(life);
+        drop(windows);
+        let mut exchange = self.pubsub.exchange.borrow_mut();
+        if is_anew {
+            exchange.forget_node(node);
+        }
+        exchange.cut(node, false);
+        self.set_node_unreachable(node, false);
+        // Invalidations may have been lost while the link was down.
+        self.invalidate_all();
+        let Some(peer) = self.router.peers.get(&node) else { return };
+        let mut announcements = self.pubsub.announcements.borrow_mut();
+        announcements.join(UpdateRecipient::Node(node));
+        let parts = exchange.full_sync();
+        let (last, arbiter) = (parts.len() - 1, self.pubsub.own.worker);
+        for (part, audiences) in parts.into_iter().enumerate() {
+            let (begins, ends) = (part == 0, part == last);
+            // Only the last part is numbered, so its acknowledgement covers all parts.
+            let number = if ends { announcements.last() } else { 0 };
+            let settings = self.pubsub.settings.borrow().clone().filter(|_| ends);
+            let announcement = SubscriptionUpdate {
+                arbiter,
+                number,
+                begins,
+                ends,
+                asks: false,
+                audiences,
+                settings,
+            };
+            peer.do_send(SendPacket(Packet::SubscriptionUpdate(announcement)));
+        }
+    }
+
+    /// Handles an unreachable node. `has_ended` means that its process appears to have exited, so
+    /// its subscriptions are dropped. `is_dead` means that it has certainly exited, so it cannot
+    /// change keys.
+    pub fn pubsub_node_down(&self, node: NodeId, has_ended: bool, is_dead: bool) {
+        self.pubsub.announcements.borrow_mut().leave(UpdateRecipient::Node(node));
+        self.drop_in_flight(node);
+        let mut exchange = self.pubsub.exchange.borrow_mut();
+        exchange.cut(node, true);
+        if has_ended {
+            exchange.forget_node(node);
+        }
+        drop(exchange);
+        self.set_node_unreachable(node, !is_dead);
+        self.invalidate_all();
+        self.pubsub.wake_all();
+    }
+
+    /// Handles a connected node that has stopped responding, or responds again.
+    pub fn pubsub_node_suspected(&self, node: NodeId, suspected: bool) {
+        self.pubsub.announcements.borrow_mut().suspect(UpdateRecipient::Node(node), suspected);
+        self.pubsub.windows.borrow_mut().entry(node).or_default().suspect(suspected);
+        self.pubsub.update_backpressure();
+        self.set_node_unreachable(node, suspected);
+        if suspected {
+            self.invalidate_all();
+        }
+        self.pubsub.wake_all();
+    }
+
+    /// Counts the messages in flight to a node as lost.
+    fn drop_in_flight(&self, node: NodeId) {
+        let lost = self.pubsub.windows.borrow_mut().entry(node).or_default().on_link_down();
+        self.pubsub.count(|counts| counts.lost += u64::from(lost));
+        self.pubsub.update_backpressure();
+    }
+
+    /// Returns the output buffer limits for subscribers.
+    #[inline]
+    pub fn unread_limit(&self) -> OutputLimit {
+        self.pubsub.unread.get()
+    }
+
+    /// Takes back a message buffer for reuse.
+    pub fn recycle_messages(&self, buffer: Vec<u8>) {
+        self.pubsub.recycle(buffer);
+    }
+
+    /// Returns the pub/sub statistics.
+    pub fn pubsub_counts(&self) -> MessageCounts {
+        let exchange = self.pubsub.exchange.borrow();
+        MessageCounts {
+            channels: exchange.channel_count(TopicKind::Channel),
+            patterns: exchange.pattern_count(),
+            shards: exchange.channel_count(TopicKind::Shard),
+            tracking: self.tracking_clients(),
+            tracked: self.tracked_keys(),
+            ..self.pubsub.counts.get()
+        }
+    }
+
+    /// Calls `look` with this thread's subscription table.
+    pub fn with_subscriptions<T>(
+        &self,
+        look: impl FnOnce(&SubscriptionTable<Rc<OutputBuffer>>) -> T,
+    ) -> T {
+        look(&self.pubsub.exchange.borrow())
+    }
+}

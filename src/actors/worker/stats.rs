@@ -1,0 +1,189 @@
+//! A worker thread's request statistics: calls by command, and errors by kind.
+
+use super::WorkerState;
+use crate::metrics::Counters;
+use quorate_batch::{Batch, OpCode, Replies};
+use quorate_commands::spec::{self, Spec};
+use quorate_commands::stats::CommandStats;
+use quorate_pubsub::MessageCounts;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The maximum number of error kinds that are counted separately. Further kinds count only towards
+/// the total.
+const ERROR_KINDS_MAX: usize = 128;
+
+/// A snapshot of the statistics of a worker thread's Sessions.
+#[derive(Clone, Debug, Default)]
+pub struct SessionStats {
+    /// The counters since the node started.
+    pub counters: Counters,
+    /// The counters since the last `CONFIG RESETSTAT`.
+    pub since_reset: Counters,
+    /// The statistics of each command since the last reset.
+    pub calls: Vec<(&'static Spec, CommandStats)>,
+    /// The number of error replies since the last reset, by error code.
+    pub errors: BTreeMap<String, u64>,
+    /// The number of open Sessions.
+    pub sessions: usize,
+    /// The number of Sessions that are paused or blocked.
+    pub blocked: u64,
+    /// The pub/sub statistics.
+    pub messages: MessageCounts,
+}
+
+/// The per-command and per-error statistics.
+#[derive(Debug)]
+pub(super) struct RequestStats {
+    /// The counters at the last reset.
+    baseline: Cell<Counters>,
+    /// The statistics of data commands, by opcode. `calls` has all other commands.
+    data_calls: RefCell<Vec<CommandStats>>,
+    calls: RefCell<BTreeMap<SpecKey, CommandStats>>,
+    /// The number of error replies, by error code.
+    errors: RefCell<BTreeMap<String, u64>>,
+}
+
+impl Default for RequestStats {
+    fn default() -> RequestStats {
+        RequestStats {
+            baseline: Cell::default(),
+            data_calls: RefCell::new(vec![CommandStats::default(); spec::CODES]),
+            calls: RefCell::default(),
+            errors: RefCell::default(),
+        }
+    }
+}
+
+impl RequestStats {
+    /// Resets the statistics. `counters` has the current values, which become the baseline.
+    pub(super) fn reset(&self, counters: Counters) {
+        self.baseline.set(counters);
+        self.data_calls.borrow_mut().fill(CommandStats::default());
+        self.calls.borrow_mut().clear();
+        self.errors.borrow_mut().clear();
+    }
+}
+
+/// A command spec that is compared by address, for use as a map key.
+#[derive(Clone, Copy, Debug)]
+struct SpecKey(&'static Spec);
+
+impl SpecKey {
+    fn address(self) -> usize {
+        std::ptr::from_ref(self.0).addr()
+    }
+}
+
+impl PartialEq for SpecKey {
+    fn eq(&self, other: &SpecKey) -> bool {
+        self.address() == other.address()
+    }
+}
+
+impl Eq for SpecKey {}
+
+impl PartialOrd for SpecKey {
+    fn partial_cmp(&self, other: &SpecKey) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for SpecKey {
+    fn cmp(&self, other: &SpecKey) -> std::cmp::Ordering {
+        self.address().cmp(&other.address())
+    }
+}
+
+impl WorkerState {
+    /// Returns a snapshot of the statistics.
+    pub fn session_stats(&self) -> SessionStats {
+        let counters = *self.counters.borrow();
+        let known = |calls: &CommandStats| *calls != CommandStats::default();
+        let data = self.command_stats.data_calls.borrow();
+        let data = (0..).zip(data.iter()).filter(|(_, calls)| known(calls));
+        let data = data.filter_map(|(code, calls)| Some((spec::by_code(OpCode(code))?.0, *calls)));
+        let others = self.command_stats.calls.borrow();
+        SessionStats {
+            counters,
+            since_reset: counters.since(&self.command_stats.baseline.get()),
+            calls: data.chain(others.iter().map(|(named, calls)| (named.0, *calls))).collect(),
+            errors: self.command_stats.errors.borrow().clone(),
+            sessions: self.clients.count(),
+            blocked: self.pauses.blocked() + self.blocked.waiting(),
+            messages: self.pubsub_counts(),
+        }
+    }
+
+    /// Applies `note` to a command's statistics.
+    #[inline]
+    fn note(&self, spec: &'static Spec, note: impl Fn(&mut CommandStats)) {
+        let code = spec.data().map(|data| usize::from(data.code.0));
+        match code
+            .and_then(|code| self.command_stats.data_calls.borrow_mut().get_mut(code).map(&note))
+        {
+            Some(()) => {}
+            None => note(self.command_stats.calls.borrow_mut().entry(SpecKey(spec)).or_default()),
+        }
+    }
+
+    /// Counts a call of a command.
+    #[inline]
+    pub fn count_call(&self, spec: &'static Spec) {
+        self.note(spec, |calls| calls.calls += 1);
+    }
+
+    /// Counts a command that was rejected before execution.
+    pub fn reject(&self, spec: &'static Spec) {
+        self.note(spec, |calls| calls.rejected += 1);
+    }
+
+    /// Adds to a command's total execution time.
+    pub fn record_time(&self, spec: &'static Spec, took: Duration) {
+        self.note(spec, |calls| calls.nanos += took.as_nanos() as u64);
+    }
+
+    /// Counts a reply if it is an error, and also as a failed call of `spec`, if given.
+    #[inline]
+    pub fn note_reply(&self, spec: Option<&'static Spec>, reply: &[u8]) {
+        if reply.first() == Some(&b'-') {
+            self.note_error(reply);
+            if let Some(spec) = spec {
+                self.note(spec, |calls| calls.failed += 1);
+            }
+        }
+    }
+
+    #[cold]
+    fn note_error(&self, reply: &[u8]) {
+        self.counters.borrow_mut().errors += 1;
+        let kind = reply[1..].split(|byte| matches!(byte, b' ' | b'\r')).next();
+        let kind = String::from_utf8_lossy(kind.unwrap_or_default());
+        let mut errors = self.command_stats.errors.borrow_mut();
+        if let Some(count) = errors.get_mut(kind.as_ref()) {
+            *count += 1;
+        } else if errors.len() < ERROR_KINDS_MAX {
+            errors.insert(kind.into_owned(), 1);
+        }
+    }
+
+    /// Records the time and errors of a batch's answered operations. The time is divided evenly
+    /// among them, because a clock read costs more than many operations do.
+    pub fn note_batch(&self, took: Duration, batch: &Batch, replies: &Replies) {
+        let each = took.as_nanos() as u64 / replies.len().max(1) as u64;
+        let mut start = 0;
+        let mut calls = self.command_stats.data_calls.borrow_mut();
+        for (head, &end) in batch.heads().zip(&replies.ends) {
+            if let Some(calls) = calls.get_mut(usize::from(head.code.0)) {
+                calls.nanos += each;
+                let reply = replies.bytes.get(start..end as usize).unwrap_or_default();
+                if reply.first() == Some(&b'-') {
+                    calls.failed += 1;
+                    self.note_error(reply);
+                }
+            }
+            start = end as usize;
+        }
+    }
+}

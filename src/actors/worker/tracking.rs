@@ -1,0 +1,369 @@
+//! Client-side caching (`CLIENT TRACKING`): the keys that a worker thread's clients have cached,
+//! and their invalidation.
+//!
+//! While any client in the cluster has tracking enabled, partition leaders publish changed keys as
+//! [`TopicKind::Change`] messages. An unreachable node may change keys without notice, so all
+//! cached keys are invalidated when one is lost.
+
+use super::WorkerState;
+use super::output::OutputBuffer;
+use crate::actors::bucket::Invalidate;
+use quorate_base::ids::NodeId;
+use quorate_commands::reply::Reply;
+use quorate_pubsub::{TopicKind, TrackedKeys, TrackingMode};
+use quorate_store::events::KeyEvent;
+use quorate_store::varint::{put_varint, take_varint};
+use smallvec::SmallVec;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+/// The channel on which a RESP2 client receives redirected invalidations.
+const CHANNEL: &[u8] = b"__redis__:invalidate";
+
+/// The payload of a change message that invalidates all keys.
+pub(super) const ALL_KEYS: &[u8] = &[0];
+
+/// A worker thread's tracking clients and tracked keys.
+#[derive(Debug)]
+pub(super) struct Trackers {
+    clients: RefCell<BTreeMap<u64, Tracker>>,
+    /// The number of clients in broadcast mode.
+    broadcast: Cell<usize>,
+    keys: RefCell<TrackedKeys>,
+    /// The nodes whose key changes may not reach this thread.
+    unreachable: RefCell<BTreeSet<NodeId>>,
+    /// The maximum number of tracked keys, or 0 for no limit.
+    pub(super) keys_max: Cell<usize>,
+}
+
+#[derive(Debug)]
+struct Tracker {
+    output: Rc<OutputBuffer>,
+    mode: TrackingMode,
+    /// Whether the client's whole cache was invalidated and it has read nothing since.
+    is_cache_empty: Cell<bool>,
+    /// Whether the target of the client's redirect has disconnected.
+    is_broken: Rc<Cell<bool>>,
+    /// The keys that the client is currently writing, in `NOLOOP` mode.
+    writes: RefCell<BTreeMap<Box<[u8]>, OwnWrites>>,
+}
+
+impl Tracker {
+    /// Returns whether a `NOLOOP` client is currently writing `key`. If so, counts the change
+    /// instead of invalidating the key.
+    fn writes_now(&self, key: &[u8]) -> bool {
+        let mut writes = self.writes.borrow_mut();
+        writes.get_mut(key).map(|writes| writes.changes += 1).is_some()
+    }
+}
+
+/// The number of changes to a key during a client's write, and how many of them were certainly the
+/// client's own.
+#[derive(Clone, Copy, Debug, Default)]
+struct OwnWrites {
+    changes: u32,
+    own: u32,
+}
+
+impl Trackers {
+    pub(super) fn new(seed: u64, peers: impl Iterator<Item = NodeId>) -> Trackers {
+        Trackers {
+            clients: RefCell::default(),
+            broadcast: Cell::default(),
+            keys: RefCell::new(TrackedKeys::new(seed)),
+            unreachable: RefCell::new(peers.collect()),
+            keys_max: Cell::default(),
+        }
+    }
+}
+
+/// Encodes changed keys. Each key is its length plus one, as a varint, followed by its bytes. A
+/// zero stands for all keys.
+fn encode(events: &[KeyEvent]) -> Vec<u8> {
+    let mut out = Vec::new();
+    for KeyEvent { key, .. } in events.iter().filter(|event| event.changes()) {
+        match key {
+            Some(key) => {
+                put_varint(&mut out, key.len() as u64 + 1);
+                out.extend_from_slice(key);
+            }
+            None => out.push(0),
+        }
+    }
+    out
+}
+
+/// Decodes the next changed key. `Some(None)` stands for all keys.
+fn take<'a>(bytes: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
+    let length = usize::try_from(take_varint(bytes)?).ok()?;
+    let Some(length) = length.checked_sub(1) else { return Some(None) };
+    let (key, rest) = bytes.split_at_checked(length)?;
+    *bytes = rest;
+    Some(Some(key))
+}
+
+impl WorkerState {
+    /// Enables tracking for a client, or changes its mode.
+    pub fn track(&self, client: u64, output: &Rc<OutputBuffer>, mode: TrackingMode) {
+        let (is_cache_empty, is_broken, writes) = Default::default();
+        let tracker = Tracker { output: output.clone(), mode, is_cache_empty, is_broken, writes };
+        let is_broadcast = tracker.mode.is_broadcast;
+        let before = self.trackers.clients.borrow_mut().insert(client, tracker);
+        if before.is_none() {
+            self.subscribe(TopicKind::Change, b"", client, output);
+        }
+        let was_broadcast = before.is_some_and(|before| before.mode.is_broadcast);
+        let count = self.trackers.broadcast.get() + usize::from(is_broadcast);
+        self.trackers.broadcast.set(count - usize::from(was_broadcast));
+    }
+
+    /// Disables tracking for a client.
+    pub fn untrack(&self, client: u64) {
+        let tracker = self.trackers.clients.borrow_mut().remove(&client);
+        if let Some(tracker) = tracker {
+            self.unsubscribe(TopicKind::Change, b"", client);
+            let count = self.trackers.broadcast.get();
+            self.trackers.broadcast.set(count - usize::from(tracker.mode.is_broadcast));
+        }
+    }
+
+    /// Records that a client is about to read, so its cache may no longer be empty.
+    pub fn expect_reads(&self, client: u64) {
+        if let Some(tracker) = self.trackers.clients.borrow().get(&client) {
+            tracker.is_cache_empty.set(false);
+        }
+    }
+
+    /// Records that a `NOLOOP` client is about to write a key.
+    pub fn expect_write(&self, client: u64, key: &[u8]) {
+        if let Some(tracker) = self.trackers.clients.borrow().get(&client) {
+            tracker.writes.borrow_mut().insert(key.into(), OwnWrites::default());
+        }
+    }
+
+    /// Records that a reply proves that the client itself changed a key.
+    pub fn confirm_write(&self, client: u64, key: &[u8]) {
+        if let Some(tracker) = self.trackers.clients.borrow().get(&client)
+            && let Some(writes) = tracker.writes.borrow_mut().get_mut(key)
+        {
+            writes.own += 1;
+        }
+    }
+
+    /// Invalidates the keys that other clients may have changed during this client's writes. Call
+    /// this after all of the client's own changes have been received.
+    pub fn finish_writes(&self, client: u64) {
+        let (writes, is_broadcast) = match self.trackers.clients.borrow().get(&client) {
+            Some(tracker) => (tracker.writes.take(), tracker.mode.is_broadcast),
+            None => return,
+        };
+        for (key, OwnWrites { changes, own }) in &writes {
+            match changes == own {
+                true if is_broadcast => {}
+                // Keep tracking the key. Redis drops it here, and misses later changes.
+                true => self.note_read(client, key),
+                false if *changes > 0 => self.invalidate(client, Some(&[key])),
+                false => {}
+            }
+        }
+    }
+
+    /// Tracks a key that a client reads and may cache.
+    pub fn note_read(&self, client: u64, key: &[u8]) {
+        let max = self.trackers.keys_max.get();
+        let forgotten = self.trackers.keys.borrow_mut().track(key, client, max);
+        if let Some((key, clients)) = forgotten {
+            clients.iter().for_each(|client| self.invalidate(*client, Some(&[&key])));
+        }
+    }
+
+    /// Returns the number of keys tracked on this thread.
+    pub fn tracked_keys(&self) -> usize {
+        self.trackers.keys.borrow().len()
+    }
+
+    /// Returns the number of tracking clients on this thread.
+    pub fn tracking_clients(&self) -> usize {
+        self.trackers.clients.borrow().len()
+    }
+
+    /// Publishes changed keys to all threads that have tracking clients.
+    pub fn publish_changes(&self, events: &[KeyEvent]) {
+        if self.with_subscriptions(|all| all.has_trackers()) {
+            let changes = encode(events);
+            if !changes.is_empty() {
+                self.publish(TopicKind::Change, b"", &changes);
+            }
+        }
+    }
+
+    /// Invalidates changed keys for this thread's clients that may have cached them.
+    pub(super) fn on_key_changes(&self, mut changes: &[u8]) {
+        let mut broadcast: BTreeMap<u64, BTreeSet<&[u8]>> = BTreeMap::new();
+        let mut is_all = false;
+        while let Some(key) = take(&mut changes) {
+            let Some(key) = key else {
+                is_all = true;
+                continue;
+            };
+            let clients: SmallVec<[u64; 2]> = self.trackers.keys.borrow_mut().take(key);
+            for client in clients {
+                let is_own = |tracker: &Tracker| tracker.writes_now(key);
+                let is_own = self.trackers.clients.borrow().get(&client).is_some_and(is_own);
+                match is_own {
+                    // Keep tracking the key: other clients may change it before this write
+                    // finishes.
+                    true => self.note_read(client, key),
+                    false => self.invalidate(client, Some(&[key])),
+                }
+            }
+            if self.trackers.broadcast.get() > 0 {
+                let clients = self.trackers.clients.borrow();
+                let hear = clients.iter().filter(|(_, tracker)| tracker.mode.broadcasts_key(key));
+                for (client, _) in hear.filter(|(_, tracker)| !tracker.writes_now(key)) {
+                    broadcast.entry(*client).or_default().insert(key);
+                }
+            }
+        }
+        if is_all {
+            self.invalidate_all();
+        }
+        for (client, keys) in broadcast {
+            self.invalidate(client, Some(&keys.into_iter().collect::<Vec<_>>()));
+        }
+    }
+
+    /// Invalidates all keys for all tracking clients.
+    pub fn invalidate_all(&self) {
+        self.trackers.keys.borrow_mut().clear();
+        let clients: Vec<u64> = self.trackers.clients.borrow().keys().copied().collect();
+        clients.iter().for_each(|client| self.invalidate(*client, None));
+    }
+
+    /// Records whether a node's key changes may fail to reach this thread.
+    pub(super) fn set_node_unreachable(&self, node: NodeId, is_unreachable: bool) {
+        let mut unheard = self.trackers.unreachable.borrow_mut();
+        match is_unreachable {
+            true => unheard.insert(node),
+            false => unheard.remove(&node),
+        };
+    }
+
+    /// Returns whether any node's key changes may fail to reach this thread.
+    pub fn may_miss_changes(&self) -> bool {
+        !self.trackers.unreachable.borrow().is_empty()
+    }
+
+    /// Sends an invalidation of `keys`, or of all keys, to a client or to the target of its
+    /// redirect.
+    pub fn invalidate(&self, client: u64, keys: Option<&[&[u8]]>) {
+        let clients = self.trackers.clients.borrow();
+        let Some(Tracker { output, mode, is_cache_empty, is_broken, .. }) = clients.get(&client)
+        else {
+            return;
+        };
+        // A broadcast client may cache keys that were read on other connections, so its cache is
+        // never known to be empty.
+        let knows = is_cache_empty.replace(keys.is_none()) && !mode.is_broadcast;
+        if keys.is_none() && knows {
+            return;
+        }
+        match mode.redirect {
+            None if output.reads_resp3() => self.post_invalidation(output, keys),
+            // RESP2 has no push messages.
+            None => {}
+            Some(other) => {
+                let keys = keys.map(|keys| keys.iter().map(|key| Box::from(*key)).collect());
+                let invalidation = Invalidate { client: other, keys };
+                let buckets = self.router.buckets.iter();
+                let asked: Vec<_> =
+                    buckets.map(|bucket| bucket.send(invalidation.clone())).collect();
+                let (output, is_broken) = (output.clone(), is_broken.clone());
+                actix_rt::spawn(async move {
+                    let mut is_there = false;
+                    for asked in asked {
+                        is_there |= asked.await.unwrap_or(true);
+                    }
+                    if !is_there && !is_broken.replace(true) {
+                        output.notify_redirect_broken(other);
+                    }
+                });
+            }
+        }
+    }
+
+    /// Returns whether the target of a client's redirect has disconnected.
+    pub fn is_redirect_broken(&self, client: u64) -> bool {
+        let clients = self.trackers.clients.borrow();
+        clients.get(&client).is_some_and(|tracker| tracker.is_broken.get())
+    }
+
+    /// Delivers a redirected invalidation. Returns whether the target client is on this thread.
+    pub fn deliver_redirected(&self, invalidation: &Invalidate) -> bool {
+        let Some(output) = self.output_of(invalidation.client) else { return false };
+        let listens =
+            || self.with_subscriptions(|all| all.is_subscribed(CHANNEL, invalidation.client));
+        if output.reads_resp3() || listens() {
+            let keys = invalidation.keys.as_ref();
+            let keys: Option<Vec<&[u8]>> = keys.map(|keys| keys.iter().map(|key| &**key).collect());
+            self.post_invalidation(&output, keys.as_deref());
+        }
+        true
+    }
+
+    fn post_invalidation(&self, output: &Rc<OutputBuffer>, keys: Option<&[&[u8]]>) {
+        let mut message = Vec::new();
+        let resp3 = output.reads_resp3();
+        let mut reply = Reply::new(&mut message, resp3);
+        match resp3 {
+            true => {
+                reply.push(2);
+                reply.bulk(b"invalidate");
+            }
+            false => {
+                reply.push(3);
+                reply.bulk(b"message");
+                reply.bulk(CHANNEL);
+            }
+        }
+        match keys {
+            Some(keys) => {
+                reply.array(keys.len());
+                keys.iter().for_each(|key| reply.bulk(key));
+            }
+            None => reply.nil(),
+        }
+        self.push_to(output, &message);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_base::ids::TableIndex;
+    use quorate_store::events::{CHANGED, MISSED};
+
+    #[test]
+    fn changes_are_read_as_they_were_written() {
+        let table = TableIndex::default();
+        let event = |key: Option<&[u8]>, event, repeats| KeyEvent {
+            table,
+            key: key.map(Box::from),
+            event,
+            repeats,
+        };
+        let long = vec![b'k'; 300];
+        let events = [
+            event(Some(b"missed"), MISSED, false),
+            event(Some(b""), CHANGED, false),
+            event(Some(b""), CHANGED, true),
+            event(None, CHANGED, false),
+            event(Some(&long), CHANGED, false),
+        ];
+        let bytes = encode(&events);
+        let mut rest = bytes.as_slice();
+        let read: Vec<_> = std::iter::from_fn(|| take(&mut rest)).collect();
+        assert_eq!(read, [Some(&b""[..]), None, Some(&long)]);
+    }
+}

@@ -1,0 +1,192 @@
+//! Converts command replies to HTTP responses.
+
+use super::budget::BodyBudget;
+use super::keys::CONTEXT;
+use axum::Json;
+use axum::body::Body;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::json;
+use std::hash::{BuildHasher, RandomState};
+
+pub(super) use quorate_resp::Value;
+
+const MULTIPART: &str = "multipart/mixed";
+
+/// An error response: an HTTP status and a message.
+#[derive(Debug)]
+pub(super) struct HttpError {
+    status: StatusCode,
+    text: String,
+}
+
+impl HttpError {
+    pub(super) fn new(status: StatusCode, text: impl Into<String>) -> HttpError {
+        HttpError { status, text: text.into() }
+    }
+
+    /// Returns a 400 Bad Request error.
+    pub(super) fn bad_request(text: impl Into<String>) -> HttpError {
+        HttpError::new(StatusCode::BAD_REQUEST, text)
+    }
+
+    /// Converts a RESP error. Its first word determines the HTTP status.
+    pub(super) fn from_command_error(error: String) -> HttpError {
+        let status = match error.split(' ').next() {
+            Some("WRONGTYPE" | "CONFLICT") => StatusCode::CONFLICT,
+            Some("NOAUTH" | "WRONGPASS") => StatusCode::UNAUTHORIZED,
+            Some("NOPERM") => StatusCode::FORBIDDEN,
+            Some("OOM") => StatusCode::INSUFFICIENT_STORAGE,
+            Some("CLUSTERDOWN" | "TRYAGAIN" | "LOADING") => StatusCode::SERVICE_UNAVAILABLE,
+            // Too few replicas responded. This is 503 only if nothing was executed; a write that
+            // was applied on some replicas is 500.
+            Some("NOREPLICAS") if error.ends_with("nothing was executed") => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+            Some("UNKNOWN" | "NOREPLICAS") => StatusCode::INTERNAL_SERVER_ERROR,
+            _ => StatusCode::BAD_REQUEST,
+        };
+        HttpError::new(status, error)
+    }
+
+    /// Returns the error for a reply that has the wrong type or cannot be parsed.
+    fn invalid_reply() -> HttpError {
+        HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, "the reply cannot be read")
+    }
+}
+
+impl IntoResponse for HttpError {
+    fn into_response(self) -> Response {
+        // Do not offer `Basic`: a browser would cache the password and send it on behalf of any
+        // page.
+        let challenge = (self.status == StatusCode::UNAUTHORIZED)
+            .then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
+        (self.status, challenge, Json(json!({ "error": self.text }))).into_response()
+    }
+}
+
+/// Parses a command's reply. A RESP error becomes an HTTP error.
+pub(super) fn parse(reply: &[u8]) -> Result<Value, HttpError> {
+    match Value::parse(reply) {
+        Ok(Some((Value::Error(error), _))) => Err(HttpError::from_command_error(error)),
+        Ok(Some((value, _))) => Ok(value),
+        Ok(None) | Err(_) => Err(HttpError::invalid_reply()),
+    }
+}
+
+fn no_such_key() -> HttpError {
+    HttpError::new(StatusCode::NOT_FOUND, "there is no such key")
+}
+
+/// Converts the reply to `GET` into a response.
+pub(super) fn value(
+    reply: Value,
+    kind: &'static str,
+    held: &BodyBudget,
+) -> Result<Response, HttpError> {
+    match reply {
+        Value::Bulk(value) => plain(value, kind, held),
+        Value::Nil => Err(no_such_key()),
+        _ => Err(HttpError::invalid_reply()),
+    }
+}
+
+/// Returns the raw value as the body. `nosniff` stops browsers from rendering it as a page.
+fn plain(value: Vec<u8>, kind: &'static str, held: &BodyBudget) -> Result<Response, HttpError> {
+    let head = [(header::CONTENT_TYPE, kind), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
+    Ok((head, Body::from(held.charge(value)?)).into_response())
+}
+
+/// Converts the reply to `V.GET` into a response with all siblings and their causal context. The
+/// 404 for a deleted key also carries a context.
+pub(super) fn siblings(
+    reply: Value,
+    headers: &HeaderMap,
+    held: &BodyBudget,
+) -> Result<Response, HttpError> {
+    let Value::Array(parts) = reply else { return Err(HttpError::invalid_reply()) };
+    let Ok([Value::Bulk(context), Value::Array(values)]) = <[Value; 2]>::try_from(parts) else {
+        return Err(HttpError::invalid_reply());
+    };
+    let value = |value| if let Value::Bulk(value) = value { Some(value) } else { None };
+    let values: Option<Vec<Vec<u8>>> = values.into_iter().map(value).collect();
+    let mut values = values.ok_or_else(HttpError::invalid_reply)?;
+    let mut response = match values.len() {
+        0 => no_such_key().into_response(),
+        1 => plain(values.swap_remove(0), "application/octet-stream", held)?,
+        _ => {
+            let (kind, body) = match accepts_multipart(headers) {
+                true => encode_multipart(&values),
+                false => ("application/json".to_owned(), encode_json(&context, &values)),
+            };
+            let (kind, body) = ([(header::CONTENT_TYPE, kind)], Body::from(held.charge(body)?));
+            (StatusCode::MULTIPLE_CHOICES, kind, body).into_response()
+        }
+    };
+    let context = HeaderValue::from_bytes(&context).map_err(|_| HttpError::invalid_reply())?;
+    response.headers_mut().insert(CONTEXT, context);
+    Ok(response)
+}
+
+/// Returns whether the client accepts `multipart/mixed`.
+fn accepts_multipart(headers: &HeaderMap) -> bool {
+    let mut accepted = headers.get_all(header::ACCEPT).iter().filter_map(|one| one.to_str().ok());
+    accepted.any(|one| one.to_ascii_lowercase().contains(MULTIPART))
+}
+
+/// Encodes the values as a multipart body. Returns the content type, which includes the boundary,
+/// and the body.
+fn encode_multipart(values: &[Vec<u8>]) -> (String, Vec<u8>) {
+    // The boundary must be unpredictable, or a crafted value could terminate its own part.
+    let boundary = format!("quorate-{:016x}", RandomState::new().hash_one(values.len()));
+    let mut body = Vec::new();
+    for value in values {
+        let head = format!("--{boundary}\r\ncontent-type: application/octet-stream\r\n\r\n");
+        body.extend_from_slice(head.as_bytes());
+        body.extend_from_slice(value);
+        body.extend_from_slice(b"\r\n");
+    }
+    body.extend_from_slice(format!("--{boundary}--\r\n").as_bytes());
+    (format!("{MULTIPART}; boundary={boundary}"), body)
+}
+
+fn encode_json(context: &[u8], values: &[Vec<u8>]) -> Vec<u8> {
+    let value = |value: &Vec<u8>| {
+        let mut shown = json!({ "base64": STANDARD.encode(value) });
+        if let Ok(text) = std::str::from_utf8(value) {
+            shown["text"] = text.into();
+        }
+        shown
+    };
+    let values: Vec<_> = values.iter().map(value).collect();
+    json!({ "context": String::from_utf8_lossy(context), "values": values }).to_string().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_errors_map_to_http_statuses() {
+        let cases = [
+            ("ERR syntax error", 400),
+            ("WRONGTYPE Operation against a key", 409),
+            ("CONFLICT the key has several values", 409),
+            ("OOM command not allowed", 507),
+            ("LOADING waiting for nodes 2", 503),
+            ("CLUSTERDOWN partition 3 has no leader: was not executed", 503),
+            ("TRYAGAIN a transaction holds the key for too long", 503),
+            ("NOREPLICAS 1 of the 2 copies asked for answer: nothing was executed", 503),
+            ("NOREPLICAS 1 of the 2 copies asked for have the write; others will hear of it", 500),
+            ("UNKNOWN node 2 was lost with the write under way: it may have been applied", 500),
+        ];
+        for (error, status) in cases {
+            let reply = format!("-{error}\r\n");
+            let problem = parse(reply.as_bytes()).expect_err("an error");
+            assert_eq!((problem.status.as_u16(), &*problem.text), (status, error));
+        }
+        assert_eq!(parse(b"$5\r\nab").expect_err("cut short").status.as_u16(), 500);
+    }
+}
