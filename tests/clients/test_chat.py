@@ -1,7 +1,7 @@
-"""Two browsers chat through two servers, one of which dies between two messages.
+"""Two browsers chat through two servers, one of which is killed between two messages.
 
-Needs Chromium and its driver (Debian: chromium, chromium-driver). QUORATE_SCREENSHOTS names a folder that keeps what the
-two saw.
+Needs Chromium and its driver (Debian: chromium, chromium-driver). Set QUORATE_SCREENSHOTS to a
+directory to save screenshots.
 """
 
 import os
@@ -22,7 +22,7 @@ from selenium.webdriver.support.wait import WebDriverWait
 
 
 class Page:
-    """A browser with the chat's page, used by keyboard."""
+    """A browser that shows the chat page and is driven by keyboard."""
 
     def __init__(self, port, size, dark):
         options = webdriver.ChromeOptions()
@@ -86,7 +86,7 @@ def servers(cluster):
             process.wait()
 
 
-def test_two_pages_talk_on_when_a_server_dies(servers):
+def test_chat_continues_after_a_server_is_killed(servers):
     (process, port), (_, other) = servers
     ann, bob = Page(port, "1100,750", dark=False), Page(other, "400,750", dark=True)
     try:
@@ -104,7 +104,8 @@ def test_two_pages_talk_on_when_a_server_dies(servers):
         ann.say("Are you still there?")
         bob.hears("Good morning", "<b>Morning</b> & more", "Are you still there?")
         ann.wait("it says where it is", lambda: ann.text("state") == (
-            f"Connected to http://127.0.0.1:{other}, as http://127.0.0.1:{port} was lost"))
+            f"Connected to http://127.0.0.1:{other} "
+            f"after losing the connection to http://127.0.0.1:{port}"))
         bob.say("Of course")
         ann.hears("Good morning", "<b>Morning</b> & more", "Are you still there?", "Of course")
         ann.picture("after")
@@ -117,7 +118,7 @@ def test_two_pages_talk_on_when_a_server_dies(servers):
         bob.driver.quit()
 
 
-def test_who_logs_out_leaves_nothing_behind(servers):
+def test_logout_clears_the_page(servers):
     (_, port), _ = servers
     page = Page(port, "1100,750", dark=False)
     try:
@@ -126,7 +127,7 @@ def test_who_logs_out_leaves_nothing_behind(servers):
             page.enter(room)
         page.say("for two's eyes only")
         page.hears("for two's eyes only")
-        # What is half written stays in its room.
+        # Each room keeps its own draft.
         page.find("text").send_keys("half written")
         page.enter("one")
         assert page.find("text").get_property("value") == ""
