@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Installs the packages that a folder of tests/ pins, unless they are there already.
+# Installs the packages that a directory in tests/ pins, unless they are already installed.
 #
-#   tests/install.sh frameworks    makes target/frameworks/venv and target/frameworks/node_modules
+#   tests/install.sh frameworks    creates target/frameworks/venv and target/frameworks/node_modules
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

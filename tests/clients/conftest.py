@@ -1,4 +1,4 @@
-"""One cluster in memory for all tests of this folder, and clients of it."""
+"""Fixtures: one in-memory cluster shared by all tests in this directory, and its clients."""
 
 import contextlib
 
@@ -25,7 +25,7 @@ def node(request):
 
 @pytest.fixture
 def client(cluster, node, protocol):
-    """A client of one node that decodes its replies, with empty tables."""
+    """Empties the tables and yields a client of one node that decodes replies."""
     client = cluster.connect(node, protocol=protocol, decode_responses=True)
     client.flushall()
     yield client
@@ -34,6 +34,6 @@ def client(cluster, node, protocol):
 
 @pytest.fixture
 def protected(tmp_path):
-    """Makes one cluster of the test's own, whose file ends with the given lines. No node runs yet."""
+    """Yields a factory for a private, unstarted cluster with extra configuration lines."""
     with contextlib.ExitStack() as clusters:
         yield lambda lines: clusters.enter_context(Protected(tmp_path, lines))

@@ -1,6 +1,6 @@
-"""A cluster of three processes of the built binary, for the tests of clients and of frameworks.
+"""A three-node cluster of Quorate processes, for the client and framework tests.
 
-QUORATE_BINARY names the binary; test.sh sets it.
+QUORATE_BINARY is the path of the binary; test.sh sets it.
 """
 
 import contextlib
@@ -25,7 +25,7 @@ PORT_BLOCK = 50
 
 
 def crc16(data):
-    """CRC16/XMODEM, by which Redis Cluster finds a key's slot."""
+    """Returns the CRC16/XMODEM checksum, which Redis Cluster uses for key slots."""
     crc = 0
     for byte in data:
         crc ^= byte << 8
@@ -36,7 +36,7 @@ def crc16(data):
 
 
 def leader_of(key):
-    """The node that leads a key without a {tag}: each node leads a run of partitions."""
+    """Returns the leader of a key without a {tag}. Each node leads a range of partitions."""
     slot = crc16(key.encode()) % 16384
     return slot * PARTITIONS // 16384 // (PARTITIONS // NODES) + 1
 
@@ -85,7 +85,7 @@ def free_ports(count):
 
 
 class Cluster:
-    """Three nodes, reached by their ids."""
+    """Three nodes, addressed by id."""
 
     def __init__(self, folder, replicas, durability):
         ports = free_ports(3 * NODES)
@@ -109,7 +109,7 @@ class Cluster:
         self.processes = {}
 
     def start(self, node):
-        """Starts a node, for the first time or again. It is not ready yet."""
+        """Starts or restarts a node, without waiting for it to be ready."""
         binary = os.environ.get("QUORATE_BINARY")
         assert binary, "QUORATE_BINARY must name the binary to test"
         args = [os.path.abspath(binary), "--role", "node", "--id", str(node)]
@@ -117,32 +117,32 @@ class Cluster:
             self.processes[node] = subprocess.Popen(args, stdout=log, stderr=log, cwd=self.folder)
 
     def kill(self, node):
-        """Ends a node as `kill -9` does."""
+        """Kills a node with SIGKILL."""
         process = self.processes.pop(node)
         process.kill()
         assert process.wait() == -signal.SIGKILL, f"node {node} had ended by itself"
 
     def wait_ready(self):
-        """Waits until every node that runs can serve all keys."""
+        """Waits until every running node can serve all keys."""
         for node, process in self.processes.items():
             wait_ready(process, self.http_ports[node - 1])
 
     def leads(self, node):
-        """The partitions that a node leads, by its own account."""
+        """Returns the partitions that a node reports leading."""
         connection = http.client.HTTPConnection("127.0.0.1", self.http_ports[node - 1], PATIENCE)
         with contextlib.closing(connection):
             connection.request("GET", "/status")
             return json.load(connection.getresponse())["nodes"][node - 1]["leads"]
 
     def connect(self, node, **options):
-        """A client of redis-py. Everything that it would hide by a retry is shown."""
+        """Returns a redis-py client that does not hide errors by retrying."""
         return redis.Redis(
             host="127.0.0.1", port=self.client_ports[node - 1], socket_timeout=PATIENCE, **options
         )
 
     @staticmethod
     def keys(prefix, each=1):
-        """`each` keys of every node, the nodes in turn."""
+        """Returns `each` keys per node, alternating between the nodes."""
         found = {node: [] for node in range(1, NODES + 1)}
         for n in itertools.count():
             key = f"{prefix}:{n}"
@@ -175,7 +175,7 @@ def wait_ready(process, port):
 
 @contextlib.contextmanager
 def running(replicas, durability):
-    """A cluster that is ready. Its nodes have to end well when the block does."""
+    """Yields a ready cluster, and checks that its nodes exit cleanly afterwards."""
     with tempfile.TemporaryDirectory() as name:
         cluster = Cluster(pathlib.Path(name), replicas, durability)
         try:

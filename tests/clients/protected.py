@@ -1,4 +1,4 @@
-"""Clusters with users, certificates or secrets, and ways to ask them as a stranger would."""
+"""Clusters with users, certificates or secrets, and raw clients for probing them."""
 
 import base64
 import contextlib
@@ -18,7 +18,7 @@ TLS = "tls: { dir: certs }\n"
 
 
 def eventually(what, condition):
-    """Waits until `condition` gives something, and returns that."""
+    """Polls `condition` until it returns a true value, and returns that value."""
     deadline = time.monotonic() + PATIENCE
     while True:
         with contextlib.suppress(OSError):
@@ -29,7 +29,7 @@ def eventually(what, condition):
 
 
 def rest_of(stream):
-    """All that comes until the other side closes, in whichever way."""
+    """Reads until the peer closes or resets the connection, and returns the data."""
     heard = b""
     with contextlib.suppress(ConnectionError, ssl.SSLError):
         while piece := stream.recv(65536):
@@ -42,7 +42,7 @@ def basic(user, password):
 
 
 class Wire:
-    """A connection that hides nothing: it never logs in or connects again by itself."""
+    """A raw connection that never logs in or reconnects automatically."""
 
     def __init__(self, stream):
         self.stream = stream
@@ -54,7 +54,7 @@ class Wire:
         return line.decode().strip()
 
     def reply(self):
-        """Strings without line ends, and lists of them; empty once the connection is closed."""
+        """Reads a string without its line ending, or a list. Returns "" once closed."""
         line = self.line()
         if line[:1] == "*":
             return [self.reply() for _ in range(int(line[1:]))]
@@ -69,7 +69,7 @@ class Wire:
 
 
 class Protected(Cluster):
-    """Three replicas on two arbiters each. The file has `lines` at its end."""
+    """Three replicas with two worker threads each. `lines` is appended to the configuration."""
 
     def __init__(self, folder, lines):
         super().__init__(folder, 3, "sync")
@@ -143,7 +143,7 @@ class Protected(Cluster):
         return self.wire(node, f"admin {PASSWORD}")
 
     def admin(self, node, **options):
-        """The administrator by redis-py."""
+        """Returns a redis-py client that logs in as the administrator."""
         tls = {"ssl": True, "ssl_ca_certs": self.ca} if self.has_tls else {}
         client = self.connect(node, username="admin", password=PASSWORD, **tls, **options)
         return self.closing.enter_context(client)

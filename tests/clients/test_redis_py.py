@@ -1,4 +1,4 @@
-"""redis-py, unchanged and with no cluster mode, at every node in both protocols."""
+"""Tests unmodified redis-py, without cluster mode, on every node with RESP2 and RESP3."""
 
 import threading
 
@@ -28,7 +28,7 @@ def test_strings(client, cluster):
         assert client.delete(key) == 1
 
 
-def test_bytes_come_back_as_they_went(cluster, node, protocol):
+def test_binary_values_round_trip(cluster, node, protocol):
     client = cluster.connect(node, protocol=protocol)
     value = bytes(range(256)) * 5
     for key in cluster.keys("binary"):
@@ -66,7 +66,7 @@ def test_expiry(client, cluster):
         assert client.exists(key) == 0
 
 
-def test_many_keys_of_many_nodes(client, cluster):
+def test_multi_key_commands_across_nodes(client, cluster):
     keys = cluster.keys("many", each=4)
     values = {key: f"value of {key}" for key in keys}
     assert client.mset(values) is True
@@ -82,7 +82,7 @@ def test_many_keys_of_many_nodes(client, cluster):
     assert client.mget(keys) == list(values.values())
 
 
-def test_what_one_node_writes_the_others_read(cluster, protocol):
+def test_writes_are_visible_on_other_nodes(cluster, protocol):
     keys = cluster.keys("shared", each=2)
     clients = [cluster.connect(n, protocol=protocol, decode_responses=True) for n in (1, 2, 3)]
     for n, writer in enumerate(clients):
@@ -108,7 +108,7 @@ def test_pipeline(client, cluster):
     assert pipe.execute() == expected
 
 
-def test_an_error_in_a_pipeline_spoils_nothing_else(client, cluster):
+def test_pipeline_error_does_not_affect_other_commands(client, cluster):
     a, b, _ = cluster.keys("errors")
     pipe = client.pipeline(transaction=False)
     pipe.set(a, "text").incr(a).execute_command("NOSUCHCOMMAND", b).set(b, "text").get(a)
@@ -151,7 +151,7 @@ def test_info_and_config(client, cluster, node):
     assert info["role"] == "master"
     assert "uptime_in_seconds" in client.info("server")
     client.set("a", 1)
-    # Each node tells of the keys that it holds itself.
+    # Each node reports only the keys that it stores.
     held = 0
     for port in cluster.client_ports:
         with redis.Redis(port=port) as each:

@@ -1,4 +1,4 @@
-"""Hostile clients and hostile peers: what they are told, and what they can hold."""
+"""Tests what hostile clients and peers can learn, and which resources they can hold."""
 
 import hmac
 import os
@@ -17,7 +17,7 @@ needs_openssl = pytest.mark.skipif(not shutil.which("openssl"), reason="SKIPPED:
 
 
 def answer(stream, said):
-    """The first thing that comes for these bytes; nothing if the connection ends."""
+    """Sends `said` and returns the first bytes received, or b"" if the connection closes."""
     try:
         stream.sendall(said)
         return stream.recv(65536)
@@ -26,7 +26,7 @@ def answer(stream, said):
 
 
 def stand_in(cluster, node):
-    """Listens where a node would, and gives the first stream that is dialled there."""
+    """Listens on a node's peer port and returns the first inbound connection."""
     with socket.create_server(("127.0.0.1", cluster.peer_ports[node - 1])) as listener:
         listener.settimeout(PATIENCE)
         stream = cluster.closing.enter_context(listener.accept()[0])
@@ -35,7 +35,7 @@ def stand_in(cluster, node):
 
 
 def overheard_hello(cluster):
-    """The true introduction of node 2, from a time when the cluster was open."""
+    """Captures a real handshake from node 2 while the cluster is unprotected."""
     cluster.start(2)
     hello = stand_in(cluster, 1).recv(65536)
     cluster.kill(2)
@@ -44,7 +44,7 @@ def overheard_hello(cluster):
 
 
 def bad_identities(cluster):
-    """Makes node certificates of another authority, for another host, and expired."""
+    """Creates three invalid node certificates: wrong CA, wrong host, and expired."""
     assert cluster.tool("certs", "foreign").returncode == 0
     for name in ("elsewhere", "expired"):
         shutil.copytree(cluster.folder / "certs", cluster.folder / name)
@@ -82,7 +82,7 @@ def test_a_peer_without_the_secret_learns_nothing(protected):
         stranger = cluster.dial(port)
         assert answer(stranger, forge(answer(stranger, MAGIC + nonce)) + hello) == b""
     assert answer(cluster.dial(port), hello) == b""
-    # One that listens at a node's address, and sends the proof back.
+    # An impostor listens at a node's address and reflects the proof.
     impostor = stand_in(cluster, 2)
     assert impostor.recv(100).startswith(MAGIC)
     assert answer(impostor, answer(impostor, nonce)) == b""
@@ -102,7 +102,7 @@ def test_a_peer_needs_a_valid_certificate_for_its_host(protected):
     for identity in (None, "certs/client", "foreign/node-2", "elsewhere/node-2", "expired/node-2"):
         assert b"clients" not in answer(cluster.dial(port, cluster.context(identity)), hello), identity
     assert b"clients" in answer(cluster.dial(port, cluster.context("certs/node-2")), hello)
-    # The node that dials checks as well, and does not try again in the clear.
+    # The dialling node also verifies certificates, and does not fall back to plaintext.
     for name in ("foreign", "elsewhere", "expired"):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(*(cluster.folder / name / f"node-2.{end}" for end in ("crt", "key")))
@@ -112,7 +112,7 @@ def test_a_peer_needs_a_valid_certificate_for_its_host(protected):
 
 
 @needs_openssl
-def test_a_client_cannot_talk_its_way_down(protected):
+def test_client_cannot_downgrade_tls(protected):
     cluster = protected("")
     bad_identities(cluster)
     port = cluster.start_all().client_ports[0]
@@ -132,7 +132,7 @@ def test_a_client_cannot_talk_its_way_down(protected):
         assert client.wait(PATIENCE) != 0 and b"no renegotiation" in client.stderr.read()
 
 
-def test_a_recorded_connection_cannot_be_played_again(protected):
+def test_recorded_connection_cannot_be_replayed(protected):
     cluster = protected(ADMIN + TLS).start_all()
     stream, recorded = cluster.dial(cluster.client_ports[0]), b""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -151,7 +151,7 @@ def test_a_recorded_connection_cannot_be_played_again(protected):
     assert cluster.root(1).ask("GET a") == "1"
 
 
-def test_strangers_that_hang_give_way(protected):
+def test_stalled_handshakes_are_evicted(protected):
     cluster = protected(ADMIN + TLS + "limits: { connections: 60, login: 1h }").start_all()
     standing = cluster.root(1)
     for port in (cluster.client_ports[0], cluster.peer_ports[0], cluster.http_ports[0]):
@@ -166,7 +166,7 @@ def test_strangers_that_hang_give_way(protected):
     cluster.restart(2)
 
 
-def test_a_stranger_has_little_time(protected):
+def test_unauthenticated_connections_time_out(protected):
     cluster = protected(ADMIN + TLS + "limits: { login: 2s }").start_all()
     member = cluster.root(1)
     silent = [cluster.wire(1).stream, *map(cluster.dial, (cluster.client_ports[0], cluster.peer_ports[0]))]
@@ -174,7 +174,7 @@ def test_a_stranger_has_little_time(protected):
     assert member.ask("PING") == "+PONG"
 
 
-def test_a_stranger_has_little_room(protected):
+def test_unauthenticated_connections_have_small_buffers(protected):
     cluster = protected(ADMIN + "limits: { login: 1h }").start_all()
     for head in ("*11", "*2\r\n$4\r\nAUTH\r\n$20000"):
         assert cluster.wire(1).ask(head).startswith("-ERR Protocol error")
@@ -191,13 +191,13 @@ def test_a_stranger_has_little_room(protected):
     assert [eager.reply(), eager.reply()] == ["+OK"] * 2
 
 
-def test_a_relay_with_a_certificate_cannot_pass_the_secrets_proof_on(protected):
+def test_relay_with_a_certificate_cannot_forward_the_secret_proof(protected):
     cluster = protected(TLS + "secret: { file: secret.pass }")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*(cluster.folder / f"certs/node-3.{end}" for end in ("crt", "key")))
     cluster.start(1)
     cluster.dial(cluster.peer_ports[0]).close()
-    # Node 2 listens elsewhere than node 1 thinks.
+    # Node 2 listens on a different port than node 1 expects.
     [moved] = free_ports(1)
     cluster.file.write_text(cluster.file.read_text().replace(str(cluster.peer_ports[1]), str(moved)))
     cluster.start(2)

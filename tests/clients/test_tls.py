@@ -1,4 +1,4 @@
-"""TLS on every port, with the clients and tools that people have."""
+"""Tests TLS on every port with common clients and tools."""
 
 import json
 import os
@@ -14,7 +14,7 @@ from protected import ADMIN, PASSWORD, SECRET, TLS, Wire, basic, eventually, res
 LOGIN = ["--user", "admin", "--password-file", "admin.pass"]
 
 
-def test_long_values_and_messages_arrive_whole_at_a_client_that_reads_late(protected, protocol):
+def test_slow_reader_receives_large_values_and_messages_intact(protected, protocol):
     cluster = protected("")
     cluster.configure(ADMIN + TLS)
     cluster.start_all()
@@ -40,7 +40,7 @@ def test_redis_cli_connects(protected):
     assert "PONG" not in cluster.run(*cli, "ping").stdout
 
 
-def test_tls_has_a_port_of_its_own_or_shares_one(protected):
+def test_tls_on_a_dedicated_or_shared_port(protected):
     cluster = protected("")
     [own] = free_ports(1)
     cluster.head = cluster.head.replace("id: 1,", f"id: 1, tls_client: {own},")
@@ -70,7 +70,7 @@ def test_a_renewal_keeps_names_users_and_permissions(protected):
     assert ("DNS", "db.example") in cluster.wire(1).stream.getpeercert()["subjectAltName"]
 
 
-def test_the_tools_get_in(protected):
+def test_tools_authenticate(protected):
     cluster = protected(ADMIN + TLS).start_all()
     at = ["--port", cluster.client_ports[0], "--tls", "--cacert", cluster.ca]
     load = ["--json", "--requests", 64, "--clients", 2, "--pipeline", 16, "--keys", 5, "--prefill"]
@@ -133,7 +133,7 @@ def test_sighup_reloads_certificates_and_the_log_level(protected):
     assert standing.ask("PING") == "+PONG"
 
 
-def test_a_supervisor_hears_of_start_and_stop(protected, monkeypatch):
+def test_supervisor_is_notified_of_start_and_stop(protected, monkeypatch):
     cluster = protected(ADMIN + TLS)
     monkeypatch.chdir(cluster.folder)
     monkeypatch.setenv("NOTIFY_SOCKET", "notify")

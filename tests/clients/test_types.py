@@ -1,5 +1,7 @@
-"""Every type of values with redis-py, at every node in both protocols: keys lie on all three nodes, so
-whatever takes two keys takes them from two nodes."""
+"""Tests every data type with redis-py, on every node with RESP2 and RESP3.
+
+The keys are spread over all three nodes, so every two-key command spans two nodes.
+"""
 
 import threading
 import time
@@ -17,7 +19,7 @@ def known(cluster):
 
 @pytest.fixture
 def needs(known):
-    """Skips a test whose commands are not there yet."""
+    """Returns a function that skips the test if a command is not implemented."""
 
 
     def needs(*names):
@@ -29,7 +31,7 @@ def needs(known):
 
 
 def pairs(reply):
-    """Members with scores: redis-py has tuples in RESP2 and lists in RESP3."""
+    """Normalises (member, score) pairs: redis-py returns tuples in RESP2 and lists in RESP3."""
     return [(member, float(score)) for member, score in reply]
 
 
@@ -183,7 +185,7 @@ def test_streams_and_their_groups(client, cluster, needs):
         assert client.xinfo_stream(key)["length"] == 1
 
 
-def test_places(client, cluster, needs):
+def test_geo_commands(client, cluster, needs):
     needs("geoadd", "geosearch", "geosearchstore")
     one, two, _ = cluster.keys("places")
     palermo, catania = (13.361389, 38.115556, "Palermo"), (15.087269, 37.502669, "Catania")
@@ -221,8 +223,8 @@ def test_sort_over_nodes(client, cluster, needs):
     assert client.lrange(two, 0, -1) == ["3", "2", "1"]
 
 
-def test_values_travel(client, cluster, needs):
-    """RENAME, COPY and RESTORE take a value of any type and size to another node."""
+def test_values_move_between_nodes(client, cluster, needs):
+    """RENAME, COPY and RESTORE transfer values of any type and size between nodes."""
     needs("hset", "rpush", "sadd", "zadd", "xadd", "copy")
     makers = {
         "hash": lambda key, n: client.hset(key, mapping={f"f{i}": i for i in range(n)}),
@@ -292,7 +294,7 @@ def test_the_wrong_type(client, cluster, needs):
 
 
 def test_workers_wait_for_jobs(client, cluster, needs, protocol):
-    """Workers on every node wait for queues on every node; each job comes to one of them."""
+    """Workers on every node block on queues on every node. Each job reaches exactly one."""
     needs("lpush", "blpop", "blmove", "bzpopmin")
     queues = cluster.keys("queue")
     jobs, errors = [], []
@@ -320,7 +322,7 @@ def test_workers_wait_for_jobs(client, cluster, needs, protocol):
     assert client.exists(*queues) == 0
 
 
-def test_nothing_comes(client, cluster, needs):
+def test_blocking_commands_time_out(client, cluster, needs):
     needs("blpop", "brpoplpush", "bzpopmin")
     one, two, _ = cluster.keys("nothing:comes")
     for wait in (

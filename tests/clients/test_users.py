@@ -1,4 +1,4 @@
-"""Users are the cluster's: the same on every node, whatever has happened to it."""
+"""Tests that users are cluster-wide and stay consistent across node failures."""
 
 import hashlib
 import shutil
@@ -11,7 +11,7 @@ from protected import ADMIN, PASSWORD, SECRET, basic, eventually, rest_of
 ALL = (1, 2, 3)
 
 
-def test_a_change_is_obeyed_by_the_next_command_on_every_node(protected):
+def test_acl_change_applies_to_the_next_command_on_every_node(protected):
     cluster = protected(ADMIN).start_all()
     admins = [cluster.root(node) for node in ALL]
     assert cluster.wire(1).ask("GET a").startswith("-NOAUTH")
@@ -30,7 +30,7 @@ def test_a_change_is_obeyed_by_the_next_command_on_every_node(protected):
     assert [rest_of(ann.stream) for ann in anns] == [b""] * 6
 
 
-def test_changes_made_at_once_on_all_nodes_are_each_applied_once(protected):
+def test_concurrent_acl_changes_are_each_applied_once(protected):
     cluster = protected(ADMIN).start_all()
 
     def grant(node):
@@ -44,11 +44,11 @@ def test_changes_made_at_once_on_all_nodes_are_each_applied_once(protected):
         assert sorted(granted) == sorted(f"~{node}:{n}" for node in ALL for n in range(15))
 
 
-def test_a_node_that_was_away_obeys_the_newest_users(protected):
+def test_returning_node_enforces_the_latest_users(protected):
     cluster = protected(ADMIN).start_all()
     admin = cluster.root(2)
     assert admin.ask("ACL SETUSER ann on >pw ~* +@all") == "+OK"
-    # Node 1 leads the partition that has the users. The request waits for it when it wakes.
+    # Node 1 leads the partition that stores the users. The request is queued until node 1 resumes.
     ann = cluster.wire(1, "ann pw")
     cluster.processes[1].send_signal(signal.SIGSTOP)
     assert admin.ask("ACL SETUSER ann -set") == "+OK"
@@ -67,7 +67,7 @@ def test_a_node_that_was_away_obeys_the_newest_users(protected):
         assert cluster.start_all().wire(3, f"ann {new}").ask("GET a") == "$-1"
 
 
-def test_a_frozen_node_tells_a_new_user_from_a_removed_one_of_that_name(protected):
+def test_frozen_node_distinguishes_a_recreated_user_from_the_deleted_one(protected):
     cluster = protected(ADMIN).start_all()
     admin = cluster.root(1)
     assert admin.ask("ACL SETUSER ann on >pw ~* +@all") == "+OK"
@@ -79,7 +79,7 @@ def test_a_frozen_node_tells_a_new_user_from_a_removed_one_of_that_name(protecte
     assert rest_of(ann.stream) == b""
 
 
-def test_a_node_that_takes_the_cluster_for_open_makes_no_user(protected):
+def test_stale_node_without_authentication_cannot_create_users(protected):
     cluster = protected("").start_all()
     cluster.kill(3)
     assert cluster.wire(1).ask("CONFIG SET requirepass pw") == "+OK"
@@ -92,7 +92,7 @@ def test_a_node_that_takes_the_cluster_for_open_makes_no_user(protected):
     cluster.start_all()
     assert b"+OK" not in rest_of(thief.stream)
     admin = cluster.wire(3, "pw")
-    # Nor does a removed user, by what it has queued.
+    # A deleted user cannot create a user through queued commands either.
     assert admin.ask("ACL SETUSER ann on >pw +@all") == "+OK"
     ann = cluster.wire(2, "ann pw")
     ann.send("MULTI", "ACL DELUSER ann", "ACL SETUSER ann", "EXEC")
@@ -121,7 +121,7 @@ def test_a_node_without_a_majority_keeps_its_users_and_checks_logins_again(prote
     assert cluster.wire(3, "new").ask("ACL USERS") == ["default"]
 
 
-def test_the_later_word_stands_of_file_and_commands(protected, monkeypatch):
+def test_latest_change_wins_between_config_file_and_commands(protected, monkeypatch):
     monkeypatch.setenv("BOB", "by-variable")
     hashed = hashlib.sha256(b"by-hash").hexdigest()
     bob = f'  - {{ name: bob, password: [{{ env: BOB }}, {{ sha256: "{hashed}" }}], rules: +ping }}\n'
@@ -160,7 +160,7 @@ def test_an_acl_file_is_saved_and_loaded(protected):
     assert cluster.root(3).ask("ACL LIST") == saved.splitlines()
 
 
-def test_rules_hold_for_what_a_client_is_in_the_midst_of(protected):
+def test_rule_changes_apply_to_commands_in_progress(protected):
     cluster = protected(ADMIN).start_all()
     admin = cluster.root(1)
     assert admin.ask("ACL SETUSER ann on >pw ~* &* +@all") == "+OK"
@@ -186,7 +186,7 @@ def test_a_script_has_its_callers_rights_wherever_it_runs(protected):
     cluster = protected(ADMIN).start_all()
     assert cluster.root(1).ask("ACL SETUSER ann on >pw ~ann:* +@all") == "+OK"
     ann, own = cluster.wire(1, "ann pw"), cluster.keys("ann")
-    # At each leader, under locks, and on the thread for long scripts.
+    # Run on each leader, under locks, and on the thread for long scripts.
     for keys, loops in [*(([key], 1) for key in own), (own, 1), (own, 20_000_000)]:
         script = f"for i = 1, {loops} do end return redis.call('set', ARGV[1], 1)"
         call = f'EVAL "{script}" {len(keys)} {" ".join(keys)}'
@@ -196,7 +196,7 @@ def test_a_script_has_its_callers_rights_wherever_it_runs(protected):
     assert cluster.root(1).ask("ACL LOG 1")[0][5] == "lua"
 
 
-def test_guessing_is_slow_over_any_number_of_connections(protected):
+def test_password_guessing_is_throttled_across_connections(protected):
     cluster = protected(ADMIN).start_all()
     guessers = [cluster.wire(1) for _ in range(60)]
     began = time.monotonic()
@@ -255,7 +255,7 @@ def test_a_node_does_not_listen_beyond_loopback_with_open_ports(protected):
     assert cluster.http(1, "/put?key=a&value=1", {**rebound, "Host": "localhost:1"})[0] == 200
 
 
-def test_a_slip_in_the_file_does_not_leave_a_node_open(protected):
+def test_config_mistake_does_not_leave_a_node_unprotected(protected):
     cluster = protected("")
     for line, said in [("requirepass: #abc", "in quotes"),
                        ('users: [{ name: ann, rules: "nopass +acl" }]', "for the user ann"),

@@ -1,8 +1,8 @@
-/* Clocks that a test sets: loaded before libc into a node (LD_PRELOAD), whose Rust reads all of its
- * clocks by these calls.
+/* Lets a test shift a node's clocks. LD_PRELOAD loads this library into the node, where it overrides
+ * the libc functions through which Rust reads every clock.
  *
- * QUORATE_TEST_CLOCK names a file of three numbers of 64 bits: by how many milliseconds the wall
- * clock, CLOCK_MONOTONIC and CLOCK_BOOTTIME are ahead. What is written there counts from then on. */
+ * QUORATE_TEST_CLOCK is the path of a file with three 64-bit integers: the offsets in milliseconds of
+ * the wall clock, CLOCK_MONOTONIC and CLOCK_BOOTTIME. Writes to the file take effect immediately. */
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <stdint.h>

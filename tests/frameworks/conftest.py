@@ -1,4 +1,4 @@
-"""Every framework is tried twice: quietly, and while leaders are killed."""
+"""Every framework is tested twice: without faults, and while leaders are killed."""
 
 import pytest
 from trial import can_run, need, run_together
@@ -35,7 +35,7 @@ def kills(request):
 
 @pytest.fixture(scope="module")
 def together(request, kills, tmp_path_factory):
-    """The finished trial of a module's selected apps. They share it, because kills take time."""
+    """Runs one trial for all selected apps of a module, because kills are slow."""
     tests = [test for test in request.session.items if test.module is request.module]
     apps = sorted(filter(can_run, {test.callspec.params["app"] for test in tests}))
     folder = tmp_path_factory.mktemp(request.module.__name__)
@@ -44,9 +44,9 @@ def together(request, kills, tmp_path_factory):
 
 @pytest.fixture
 def journal(app, together):
-    """What one app has noted in that trial."""
+    """Returns one app's journal from the shared trial."""
     need(app)
     journal = together.journal(app)
-    # Each app has clients at every node, so the kills cannot have passed it by.
+    # Each app has clients on every node, so kills must have caused errors.
     assert bool(journal["error"]) == together.kills, journal["error"][:5]
     return journal

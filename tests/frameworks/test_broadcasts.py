@@ -1,4 +1,4 @@
-"""Broadcasts: a client at each node sends numbered messages, and a client at each node listens."""
+"""Broadcasts: each node has one client that sends numbered messages and one that listens."""
 
 import collections
 import itertools
@@ -19,14 +19,15 @@ def has_worked(journal, nodes, since):
 
 
 @pytest.mark.parametrize("app", APPS)
-def test_messages_are_heard_once_and_in_order(app, journal, together):
+def test_messages_are_received_once_and_in_order(app, journal, together):
     for pair in itertools.product(NODES, NODES):
         sent = [note.number for note in journal["sent"] if note.node == pair[0]]
         heard = [note.number for note in journal["heard"] if (note.sender, note.node) == pair]
-        # Published messages are not kept: the death of the node at either end leaves one gap.
+        # Published messages are not stored, so killing the node at either end leaves one gap.
         gaps_max, repeats_max = len(set(pair) & set(together.killed)), 0
         if app == CHANNELS:
-            # These messages are kept in keys. Any kill may hit the one that is being taken out.
+            # These messages are stored in keys. Any kill may affect the message that is being
+            # popped.
             gaps_max = repeats_max = len(together.killed)
 
         distinct = list(dict.fromkeys(heard))

@@ -1,4 +1,4 @@
-"""Rate limiters: clients at three nodes use up the quota of one user after the other."""
+"""Rate limiters: clients on three nodes exhaust the quota of one user after another."""
 
 import collections
 

@@ -1,4 +1,4 @@
-"""Locks: clients at three nodes take turns at one lock, and try another that is held throughout."""
+"""Locks: clients on three nodes compete for one lock, and try another that is always held."""
 
 import itertools
 
@@ -15,7 +15,7 @@ def has_worked(journal, nodes, since):
 def test_a_lock_has_one_holder(journal):
     turns = sorted(journal["held"], key=lambda turn: turn.entered)
     for first, second in itertools.combinations(turns, 2):
-        # A holder may outstay its lease. Around a failover, expiry is exact to a tenth.
+        # A holder may outlive its lease. Around a failover, expiry is accurate to 10%.
         assert second.entered >= min(first.left, first.asked + 0.9 * first.lease)
     assert {attempt.granted for attempt in journal["tried"]} == {False}
     assert [attempt.granted for attempt in journal["tried after release"]] == [True]

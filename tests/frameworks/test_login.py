@@ -1,4 +1,4 @@
-"""ioredis gets into a protected cluster with its ordinary options."""
+"""ioredis connects to a protected cluster using only its standard options."""
 
 from protected import ADMIN, PASSWORD, TLS, Protected
 from trial import need

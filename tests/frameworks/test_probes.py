@@ -1,4 +1,4 @@
-"""What frameworks ask a server before they trust it, and how they find their workers."""
+"""Tests the commands that frameworks use to check a server and to discover their workers."""
 
 import pytest
 import redis
@@ -17,18 +17,18 @@ def client(cluster, request):
         yield client
 
 
-def test_the_version_is_one_that_bullmq_and_rq_use_fully(client):
+def test_version_enables_all_bullmq_and_rq_features(client):
     version = client.info("server")["redis_version"]
     assert tuple(map(int, version.split("."))) >= (7, 0, 0)
 
 
-def test_a_node_is_one_server_that_is_ready(client):
+def test_node_reports_a_ready_standalone_server(client):
     wanted = {"loading": 0, "role": "master", "redis_mode": "standalone", "cluster_enabled": 0}
     info = client.info()
     assert {field: info.get(field) for field in wanted} == wanted
 
 
-def test_the_figures_that_arq_logs(client):
+def test_info_has_the_fields_that_arq_logs(client):
     with client.pipeline() as pipeline:
         memory, clients, keys = pipeline.info("Memory").info("Clients").dbsize().execute()
     assert memory["used_memory_human"]

@@ -1,4 +1,4 @@
-"""Job queues: a producer at node 1 files jobs, and workers at nodes 2 and 3 run them.
+"""Job queues: a producer on node 1 enqueues jobs, and workers on nodes 2 and 3 run them.
 
 A job's name begins with its kind:
 
@@ -6,7 +6,7 @@ A job's name begins with its kind:
   flaky    fails at its first attempt, and is retried by the framework
   delayed  must not run before its time
   joined   runs after three parts, with their results (a chord, a flow)
-  parked   lies in a second queue, which has no worker until the kills are over
+  parked   waits in a second queue, which has no worker until the kills are over
 """
 
 import collections
@@ -23,16 +23,17 @@ WORKERS = (2, 3)
 
 @dataclasses.dataclass
 class Framework:
-    """What a framework can do, and what one kill may cost each of its workers."""
+    """A framework's features, and the anomalies that one kill may cause per worker."""
 
     app: str
     joins: bool = False
-    # Jobs that run again, because the worker could not say that they were done.
+    # Jobs that run again because the worker could not acknowledge them.
     repeats: int = 1
-    # Jobs that the worker was taking out with BRPOP, or putting back. They are in no key then, so a
-    # lost reply loses them on any server. Parked jobs show that the cluster itself loses none.
+    # Jobs lost while the worker pops them with BRPOP or requeues them. They are in no key at that
+    # point, so a lost reply loses them on any server. Parked jobs show that the cluster itself
+    # loses none.
     drops: int = 0
-    # Whether jobs that are stranded at a worker come back only minutes later, or when it has ended.
+    # Whether jobs stranded on a worker are requeued only minutes later, or after the worker exits.
     strands: bool = False
 
 
@@ -81,7 +82,7 @@ class Queue:
                 print(f"not '{event}': {sorted(missing)}")
 
     def see_work(self, nodes):
-        """Files jobs until one of them has run, and the worker at each of these nodes has worked."""
+        """Enqueues jobs until one has run and the worker on each of `nodes` has made progress."""
         since = last = time.time()
         jobs = self.file(["plain"])
 
@@ -91,7 +92,8 @@ class Queue:
             ran = {run.job for run in runs}
             if jobs & ran and set(nodes) <= {run.node for run in runs}:
                 return True
-            # Only idle workers get more, or a slow machine would fall further and further behind.
+            # Add jobs only when the workers are idle, or the backlog would keep growing on a slow
+            # machine.
             idle = time.time() - max([last, *(run.time for run in runs)])
             if idle > (0.2 if jobs <= ran else 1):
                 jobs.update(self.file(["plain"] * len(nodes)))
@@ -101,7 +103,7 @@ class Queue:
         self.trial.wait(f"the workers at nodes {nodes} run jobs", have_worked)
 
     def calm_round(self, each):
-        """Jobs of every kind, with their results. No kill excuses anything about them."""
+        """Runs jobs of every kind and checks their results, without tolerating any anomaly."""
         jobs = self.file(self.kinds * each)
         self.wait_for(jobs, "ran")
         for job in jobs:

@@ -1,4 +1,4 @@
-"""Caches and sessions: what is written at one node is read at another, at once and at the end."""
+"""Caches and sessions: writes on one node are read on another, immediately and at the end."""
 
 import pytest
 
@@ -11,15 +11,15 @@ def has_worked(journal, nodes, since):
 
 
 @pytest.mark.parametrize("app", APPS)
-def test_what_was_acknowledged_is_read(journal, together):
+def test_acknowledged_writes_are_readable(journal, together):
     written = {note.key: note.value for note in journal["written"]}
     assert None in written.values(), "some are deleted"
     assert journal["read"]
     for note in journal["read"]:
         assert note.value == written[note.key]
     assert {note.key: note.value for note in journal["read at the end"]} == written
-    # After any error of its script, even UNKNOWN, django-redis counts again with GET and SET.
-    # Each kill may do that to the clients of the two other nodes.
+    # After any script error, even UNKNOWN, django-redis repeats the increment with GET and SET.
+    # Each kill may trigger that in the clients of the other two nodes.
     miscounts = [note.by for note in journal["counted"] if note.by != 1]
     assert set(miscounts) <= {2}
     assert len(miscounts) <= 2 * len(together.killed)

@@ -1,7 +1,7 @@
-"""A trial: apps work on three synced nodes, which may be killed meanwhile.
+"""A trial runs apps against three synced nodes, optionally killing nodes along the way.
 
-An app is a small program in apps/ that uses one framework. It notes what it does in a journal,
-a file outside the cluster. The tests wait for notes, and judge them at the end.
+An app is a small program in apps/ that uses one framework. It records events in a journal, a file
+outside the cluster. The tests wait for events and check them at the end.
 """
 
 import collections
@@ -20,7 +20,7 @@ import pytest
 from nodes import PARTITIONS, running
 
 APPS = pathlib.Path(__file__).parent / "apps"
-# Every node, in the order in which they are killed. So every partition loses its leader.
+# The order in which nodes are killed. All are included, so every partition loses its leader.
 NODES = (2, 3, 1)
 PATIENCE = 60.0
 
@@ -35,7 +35,7 @@ def need(app):
 
 
 class Journal:
-    """The notes of all processes of one app: `journal["ran"]` lists those of one event."""
+    """The events from all processes of one app. `journal["ran"]` lists those of one kind."""
 
     def __init__(self, path):
         path.touch()
@@ -112,13 +112,13 @@ class Trial:
         return self.programs[-1]
 
     def finish(self, program):
-        """Closes a program's input, which tells it to finish, and waits for its success."""
+        """Closes a program's stdin to make it finish, and checks that it exits successfully."""
         program.process.stdin.close()
         assert program.process.wait(PATIENCE) == 0, f"{program.name} failed"
         self.programs.remove(program)
 
     def stop(self, *workers):
-        """Stops workers as a supervisor does."""
+        """Stops workers with SIGTERM, as a process supervisor would."""
         for worker in workers:
             worker.process.terminate()
         for worker in workers:
@@ -134,7 +134,7 @@ class Trial:
             time.sleep(0.05)
 
     def supervise(self):
-        """Starts workers again that have died of a kill. Nothing else may end."""
+        """Restarts workers that exited because a node was killed. Any other exit is a failure."""
         for node, process in self.cluster.processes.items():
             assert process.poll() is None, f"node {node} ended by itself"
         for program in filter(Program.has_ended, self.programs):
@@ -146,7 +146,7 @@ class Trial:
 
     @contextlib.contextmanager
     def without(self, node):
-        """Kills a node that leads partitions. It comes back when the others have taken them."""
+        """Kills a node that leads partitions, and restarts it after they have failed over."""
         cluster = self.cluster
         self.wait(f"node {node} leads", lambda: cluster.leads(node))
         cluster.kill(node)
@@ -162,7 +162,7 @@ class Trial:
 
 @contextlib.contextmanager
 def begin(folder, kills):
-    """A trial on a new cluster. Its journals and logs stay in `folder`."""
+    """Yields a trial on a new cluster. Its journals and logs are kept in `folder`."""
     with running(replicas=3, durability="sync") as cluster:
         trial = Trial(cluster, folder, kills)
         try:
@@ -179,10 +179,10 @@ def begin(folder, kills):
 
 
 def run_together(folder, kills, apps, has_worked):
-    """Runs apps that have a busy client at every node.
+    """Runs apps that have a busy client on every node.
 
-    `has_worked(journal, nodes, since)` tells whether an app's clients at these nodes have got on.
-    They have to before each kill, while the node is dead, and when it is back.
+    `has_worked(journal, nodes, since)` returns whether an app's clients on `nodes` have made
+    progress. They must do so before each kill, while the node is down, and after it restarts.
     """
     with begin(folder, kills) as trial:
 

@@ -1,13 +1,13 @@
-"""channels-redis: a layer at each node, and a channel of each in one group."""
+"""channels-redis: one layer per node, each with one channel in a shared group."""
 
 import asyncio
 
 from channels_redis.core import RedisChannelLayer
 from common import LEASE, PACE, PORTS, at_every_node, note, noting_errors, url
 
-# There is room for all that is sent while a listener's node is dead.
+# The capacity covers all messages sent while a listener's node is down.
 layers = {node: RedisChannelLayer([url(node)], capacity=10_000, expiry=600) for node in PORTS}
-# When the message was sent that each listener heard last. A listener that gets errors is left out.
+# The send time of each listener's latest message. Listeners that get errors are excluded.
 reached = {}
 
 
@@ -33,7 +33,8 @@ async def clients():
         sent = loop.time()
         await layers[node].group_send("lobby", {"sender": node, "number": number, "sent": sent})
         note("sent", node, number=number)
-        # Listening is slower than sending, so senders wait. But a kill may have taken the message.
+        # Receiving is slower than sending, so senders wait. The wait is bounded because a kill may
+        # lose the message.
         await asyncio.sleep(5 * PACE)
         while min(reached.values(), default=sent) < sent and loop.time() < sent + LEASE:
             await asyncio.sleep(PACE)

@@ -1,4 +1,4 @@
-// Publish and subscribe with ioredis, which subscribes again by itself when it reconnects.
+// Pub/sub with ioredis, which resubscribes automatically when it reconnects.
 
 const { broadcast, ioredis, main } = require("./common");
 

@@ -1,4 +1,4 @@
-// Publish and subscribe with node-redis, by a pattern.
+// Pub/sub with node-redis, using a pattern subscription.
 
 const { broadcast, main, nodeRedis } = require("./common");
 

@@ -1,4 +1,4 @@
-// The Redis adapter of Socket.IO: a server at each node, and a visitor of each in one room.
+// The Socket.IO Redis adapter: one server per node, each with one client in a shared room.
 
 const assert = require("node:assert");
 const { once } = require("node:events");
@@ -20,7 +20,7 @@ async function join(node, hear) {
   const server = new Server(http, { adapter: createAdapter(publisher, subscriber) });
   servers.push(server);
   server.on("connection", (socket) => socket.join("lobby"));
-  // Its reply comes behind those to the adapter's subscriptions.
+  // The reply to PING arrives after the adapter's subscriptions are confirmed.
   await subscriber.ping();
   const visitor = io(`http://127.0.0.1:${http.address().port}`, { transports: ["websocket"] });
   await once(visitor.on("said", hear), "connect");
@@ -29,7 +29,7 @@ async function join(node, hear) {
 
 async function clients() {
   await broadcast(join);
-  // The adapter learns from PUBSUB NUMSUB how many servers have to answer.
+  // The adapter uses PUBSUB NUMSUB to count the servers that must respond.
   for (const server of servers) assert.equal((await server.in("lobby").fetchSockets()).length, 3);
 }
 

@@ -1,5 +1,5 @@
-// What the apps for Node.js share: their settings, their journal, and the loops that drive them.
-// It mirrors common.py; times are in seconds here too.
+// Shared settings, journal and driver loops for the Node.js apps. Mirrors common.py; times are also
+// in seconds.
 
 const fs = require("node:fs");
 const readline = require("node:readline");
@@ -22,7 +22,7 @@ function note(event, fields) {
 
 const noteError = (error) => note("error", { text: String(error) });
 
-// By default ioredis sends a command again when its connection breaks, so it may count twice.
+// By default ioredis resends a command after a disconnect, which could apply it twice.
 function ioredis(node) {
   const Redis = require("ioredis");
   const options = { ...address(node), retryStrategy, maxRetriesPerRequest: 0 };
@@ -34,21 +34,21 @@ function nodeRedis(node, options) {
   return require("redis").createClient({ socket, ...options }).on("error", noteError).connect();
 }
 
-// What `make(node)` gives, by node.
+// Returns the result of `make(node)` for each node.
 async function byNode(make) {
   const made = {};
   for (const node of NODES) made[node] = await make(node);
   return made;
 }
 
-// Runs the role that the test names. A worker stays until it is stopped.
+// Runs the role given on the command line. A worker runs until it is stopped.
 async function main(roles) {
   const role = process.argv[2];
   await roles[role]();
   if (role !== "worker") process.exit(0);
 }
 
-// Calls `step(node, number)` again and again for each node, until the input ends.
+// Calls `step(node, number)` repeatedly for each node until standard input closes.
 async function atEveryNode(step) {
   process.stdin.resume();
   async function client(node) {
@@ -60,7 +60,7 @@ async function atEveryNode(step) {
   await Promise.all(NODES.map(client));
 }
 
-// `join(node, hear)` subscribes at a node, and gives a function that sends a text there.
+// `join(node, hear)` subscribes on a node and returns a function that publishes there.
 async function broadcast(join) {
   const hear = (node) => (text) => note("heard", { node, ...JSON.parse(text) });
   const send = await byNode((node) => join(node, hear(node)));
@@ -71,7 +71,7 @@ async function broadcast(join) {
   });
 }
 
-// Carries out the test's orders, with the options that Bull and BullMQ have in common.
+// Executes the test's commands, using the options that Bull and BullMQ share.
 async function produce(file, result) {
   const handles = {};
   for await (const line of readline.createInterface({ input: process.stdin })) {
@@ -91,7 +91,7 @@ async function produce(file, result) {
   }
 }
 
-// What every job does.
+// Runs one job.
 function work(job) {
   if (job.startsWith("flaky") && !fs.existsSync(job)) {
     note("failed", { job });

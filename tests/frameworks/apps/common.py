@@ -1,4 +1,4 @@
-"""What the apps in Python share: their settings, their journal, and the loops that drive them."""
+"""Shared settings, journal and driver loops for the Python apps."""
 
 import concurrent.futures
 import contextlib
@@ -16,9 +16,9 @@ PORTS = dict(enumerate(json.loads(os.environ["APP_PORTS"]), 1))
 NODE = int(os.environ["APP_NODE"])
 JOURNAL = os.environ["APP_JOURNAL"]
 KILLS = json.loads(os.environ["APP_KILLS"])
-# Seconds between two steps of a client, on average. It leaves some CPU to the nodes.
+# Average seconds between a client's steps. The pause leaves CPU time for the nodes.
 PACE = 0.03
-# Seconds until what a client holds is given to others. Only kills need that to be soon.
+# Seconds until a client's locks and jobs are released. Only tests with kills need a short lease.
 LEASE = 3 if KILLS else 600
 
 
@@ -46,7 +46,7 @@ def main(**roles):
 
 
 def at_every_node(step):
-    """Calls `step(node, number)` again and again, in a thread a node, until the input ends."""
+    """Calls `step(node, number)` repeatedly, in one thread per node, until stdin closes."""
     ended = threading.Event()
 
     def client(node):
@@ -63,7 +63,7 @@ def at_every_node(step):
 
 
 def contend(lock_of, acquire):
-    """Takes turns at `lock_of(node, name, lease)`; `acquire(lock)` waits a second at most."""
+    """Competes for `lock_of(node, name, lease)`. `acquire(lock)` waits at most one second."""
     kept = lock_of(1, "kept", 600)
     assert kept.acquire(blocking=False)
 
@@ -83,13 +83,13 @@ def contend(lock_of, acquire):
 
 
 def produce(file, result):
-    """Carries out the test's orders. A job that could not be filed is not filed again."""
+    """Executes the test's commands. A job that fails to enqueue is not retried."""
     handles = {}
     for order, job in map(str.split, sys.stdin):
         if order == "result":
             note("result", job=job, value=result(handles[job]))
             continue
-        # A whole second, because RQ's schedule is no finer.
+        # Round up to a whole second, which is the resolution of RQ's scheduler.
         due = math.ceil(time.time() + 0.5) if job.startswith("delayed") else None
         with noting_errors():
             handles[job] = file(job, due)
@@ -97,7 +97,7 @@ def produce(file, result):
 
 
 def work(job):
-    """What every job does."""
+    """Runs one job."""
     if job.startswith("flaky") and not os.path.exists(job):
         note("failed", job=job)
         os.mkdir(job)

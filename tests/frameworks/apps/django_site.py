@@ -1,4 +1,4 @@
-"""Django with a cache of django-redis at each node."""
+"""Django with one django-redis cache per node."""
 
 from common import PORTS, url
 from django.conf import settings

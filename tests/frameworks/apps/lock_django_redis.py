@@ -1,4 +1,4 @@
-"""The locks of django-redis."""
+"""django-redis locks."""
 
 from common import PACE, contend
 from django_site import cache

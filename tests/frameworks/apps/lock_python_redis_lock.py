@@ -1,4 +1,4 @@
-"""python-redis-lock, whose clients wait with BLPOP for what a script pushes."""
+"""python-redis-lock, whose clients wait with BLPOP for a signal that a script pushes."""
 
 import logging
 
@@ -6,7 +6,7 @@ from common import PORTS, contend, url
 from redis import Redis
 from redis_lock import Lock
 
-# It warns of every refusal.
+# The library logs a warning for every failed acquisition.
 logging.disable(logging.WARNING)
 clients = {node: Redis.from_url(url(node)) for node in PORTS}
 contend(

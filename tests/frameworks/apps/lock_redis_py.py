@@ -1,4 +1,4 @@
-"""The Lock of redis-py."""
+"""redis-py's Lock."""
 
 from common import PACE, PORTS, contend, url
 from redis import Redis

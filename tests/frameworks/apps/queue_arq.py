@@ -33,7 +33,7 @@ def producer():
 
 def worker():
     asyncio.set_event_loop(asyncio.new_event_loop())
-    # The claim of a dead worker ends ten seconds after the job's timeout.
+    # A dead worker's claim expires ten seconds after the job's timeout.
     Worker([run], redis_settings=settings, max_jobs=1, poll_delay=PACE, job_timeout=LEASE).run()
 
 

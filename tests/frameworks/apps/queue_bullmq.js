@@ -1,4 +1,4 @@
-// BullMQ. Its scripts make up the names of keys as they go.
+// BullMQ, whose scripts compute key names at run time.
 
 const assert = require("node:assert");
 const { FlowProducer, Queue, QueueEvents, Worker } = require("bullmq");

@@ -1,4 +1,4 @@
-"""Celery, with the cluster as its broker and as the store of its results."""
+"""Celery, with the cluster as its broker and result backend."""
 
 import gc
 import os
@@ -35,7 +35,8 @@ def file(job, due):
 
 
 def producer():
-    # A result unsubscribes when it is collected. Inside another UNSUBSCRIBE that deadlocks redis-py 5.3.
+    # Garbage-collecting a result sends UNSUBSCRIBE, which deadlocks redis-py 5.3 inside another
+    # UNSUBSCRIBE.
     gc.disable()
     produce(file, lambda handle: handle.get())
 
@@ -46,7 +47,7 @@ def worker(queue="celery"):
 
 
 def recover():
-    """Does now what workers do after the visibility timeout, which is an hour."""
+    """Restores unacknowledged tasks without waiting for the one-hour visibility timeout."""
     options = {"visibility_timeout": 0}
     with app.connection_for_write(transport_options=options) as connection:
         channel = connection.default_channel

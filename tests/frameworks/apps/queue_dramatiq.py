@@ -13,7 +13,7 @@ from dramatiq.results.backends import RedisBackend
 
 
 class NotingBroker(RedisBroker):
-    """Notes a retry that could not be filed. Dramatiq only logs that, and then deletes the job."""
+    """Records a retry that fails to enqueue. Dramatiq only logs it and deletes the job."""
 
     def enqueue(self, message, *, delay=None):
         try:
@@ -46,7 +46,7 @@ def worker():
 
 
 def recover():
-    """Does now what one command in a thousand does for workers that are silent for a minute."""
+    """Forces the recovery that one command in 1,000 runs for workers silent for a minute."""
     eager = RedisBroker(url=url(), heartbeat_timeout=1, maintenance_chance=MAINTENANCE_SCALE)
     for queue in ("default", "default.DQ"):
         eager.do_qsize(queue)

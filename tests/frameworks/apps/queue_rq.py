@@ -48,7 +48,7 @@ def worker():
 
 
 def recover():
-    """Does now what RQ's maintenance does after waits that cannot be set below a minute."""
+    """Runs RQ's maintenance now, because its delays cannot be set below one minute."""
     connection.delete(RQScheduler.get_locking_key(queue.name))
     queue.started_job_registry.cleanup(time.time() + 3600)
     for job_id in queue.intermediate_queue.get_job_ids():

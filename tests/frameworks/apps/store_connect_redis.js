@@ -1,4 +1,4 @@
-// connect-redis: a server of Express at each node, and visitors who log in and out.
+// connect-redis: one Express server per node, and clients that log in and out.
 
 const assert = require("node:assert");
 const { once } = require("node:events");
@@ -14,7 +14,7 @@ async function serve(node) {
   app.use(session({ store, secret: "of a test", resave: false, saveUninitialized: false }));
   app.get("/login/:user", async (request, response) => {
     request.session.user = request.params.user;
-    // Left to itself, express-session answers with success even if it could not save.
+    // Save explicitly, because express-session otherwise reports success even if saving fails.
     await promisify((done) => request.session.save(done))();
     response.json(request.params.user);
   });

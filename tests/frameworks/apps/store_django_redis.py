@@ -1,4 +1,4 @@
-"""The cache of django-redis: objects, counters (a script) and deletion."""
+"""The django-redis cache: objects, counters (a Lua script) and deletion."""
 
 from common import at_every_node, note
 from django_site import cache
