@@ -1,120 +1,119 @@
-# A cluster of three nodes, as every one of them reads it: this file is the same on all nodes.
+# A three-node cluster. All nodes use the same copy of this file.
 #
-#   quorate --role node --id 2 --config cluster.yaml     runs node 2 in the foreground
-#   quorate --role node --id 2 --config cluster.yaml --check     only looks for mistakes
+#   quorate --role node --id 2 --config cluster.yaml             runs node 2 in the foreground
+#   quorate --role node --id 2 --config cluster.yaml --check     only validates the configuration
 #
-# Everything but `cluster` and `nodes` may be left out; what is written here as a comment is the
-# default.
+# Only `cluster` and `nodes` are required. Commented-out settings show the defaults, except for the
+# examples of `bind`, security, `tables` and `arbiters`.
 
-# Nodes of another cluster are turned away by this name. It also seeds the placing of keys.
+# The cluster name. Nodes with a different name are rejected. It also seeds key placement.
 cluster: quorate
 
-# Who there is, and where each is reached: Redis clients, the other nodes, health and metrics.
-# Nodes that disagree about this list refuse each other, and one that has data refuses a list with
-# other ids; hosts and ports may change.
+# The nodes, with their ports for Redis clients, peers, and HTTP (health and metrics). Nodes with
+# different lists reject each other. Once a node has data, the ids are fixed; hosts and ports may change.
 nodes:
   - { id: 1, host: 127.0.0.1, client: 7001, peer: 7101, http: 7201 }
   - { id: 2, host: 127.0.0.1, client: 7002, peer: 7102, http: 7202 }
   - { id: 3, host: 127.0.0.1, client: 7003, peer: 7103, http: 7203 }
 
-# The address to listen on, where it is not the node's host: 0.0.0.0 is all of the machine's.
+# The listen address, if it differs from the node's host. 0.0.0.0 listens on all interfaces.
 # bind: 0.0.0.0
 
-# Who may come in (docs/security.md). Without these lines all is open, and a node listens on loopback
-# only. A secret is { file: PATH }, { env: NAME }, or text, which is warned of. A password may also be
-# { sha256: "HASH" }, or a list. Rules are those of Redis's ACL SETUSER; `default` is off unless it is named.
+# Who may come in (docs/security.md). Without these settings there is no authentication, and a node
+# listens on loopback only. A secret is { file: PATH }, { env: NAME }, or plain text, which logs a
+# warning. A password may also be { sha256: "HASH" }, or a list. Rules use the syntax of Redis's
+# ACL SETUSER. The `default` user is disabled unless it is listed.
 # users:
 #   - { name: admin, password: { file: admin.pass }, rules: "~* &* +@all" }
 #   - { name: shop, password: { env: SHOP_PASSWORD }, rules: "~shop:* &shop:* +@all -@dangerous" }
-# requirepass: { file: default.pass }   # the user `default`, with all rights
-# acl_file: users.acl                   # or all users in Redis's form, in place of those two
+# requirepass: { file: default.pass }   # enables the `default` user with all permissions
+# acl_file: users.acl                   # a Redis ACL file, instead of `users` and `requirepass`
 #
-# TLS on every port. `quorate --role certs certs` fills the folder, SIGHUP has it read again. A node with
-# `tls_client: PORT` in its line above speaks TLS there, and none at `client`.
+# TLS on every port. `quorate --role certs certs` creates the certificates, and SIGHUP reloads them.
+# A node with `tls_client: PORT` in its entry above serves TLS there and plaintext on `client`.
 # tls:
-#   dir: certs                  # or ca, cert and key: three files, with {id} for the node's id
-#   clients: required           # optional: with and without TLS on one port; off
-#   client_certificates: false  # whether Redis clients need one; true where no user is declared
-#   peers: true                 # mutual, between nodes
+#   dir: certs                  # or the files ca, cert and key; {id} expands to the node id
+#   clients: required           # or optional (TLS and plaintext on one port), or off
+#   client_certificates: false  # whether Redis clients need one; true if no user is declared
+#   peers: true                 # mutual TLS between nodes
 #   http: true
-# secret: { file: cluster.pass }        # nodes prove it to each other, with or without TLS
-# http_token: { file: http.pass }       # opens all paths of HTTP
-# insecure: false                       # true: listen beyond loopback although ports are open
+# secret: { file: cluster.pass }        # authenticates nodes to each other, with or without TLS
+# http_token: { file: http.pass }       # grants access to all HTTP paths
+# insecure: false                       # true allows unprotected ports on non-loopback addresses
 
-# Where the nodes keep their data: node 2 in data/node-2, and so on. A relative path starts at the
-# process's working directory; --data DIR goes before it.
+# The parent of the data directories. Node 2 uses data/node-2, for example. A relative path is
+# resolved against the working directory. --data DIR overrides this setting.
 data: ./data
 
-# How many pieces the keys are dealt into, in each class of tables; each node leads its share of
-# them. A node that has data refuses another number: make a backup, and restore it into a new cluster.
+# The number of partitions per storage class. Leadership is spread evenly over the nodes. The number is
+# fixed once a node has data. To change it, make a backup and restore it into a new cluster.
 partitions: 12
 
-# What tables 0 to 15 (the client's SELECT) are. Without this line a cluster of three nodes and more
-# has 3 replicas, a smaller one has 1, and either is synced.
-#   replicas     how many nodes hold each key: 1, 3, 5 or 7, and no more than there are nodes
-#   durability   what an acknowledged write has survived:
-#                sync      loss of power: it is on the disks of a majority
-#                interval  loss of processes: it is in the memory of a majority, and on their disks
-#                          within a second
-#                none      nothing: it is in memory; for tables with one replica, and eventual ones
-#   mode         strong: one order of all writes; eventual: every replica takes writes, whatever else
-#                is broken, and conflicts are kept
-#   conflict     what an eventual table makes of values that were written at the same time: siblings
-#                (V.GET shows all), order (the greatest counts), last-write, or merge (counters, sets and
-#                hashes are put together)
-#   read, write  how many copies an eventual table's reads look at, and its writes reach, before the
-#                client is answered (1 and 1)
+# Default settings for tables 0 to 15, which clients choose with SELECT. If omitted, tables are synced
+# and have 3 replicas, or 1 in a cluster of fewer than three nodes.
+#   replicas     nodes that store each key: 1, 3, 5 or 7, and at most the number of nodes
+#   durability   the failures that an acknowledged write survives:
+#                sync      power loss; the write is on disk on a majority
+#                interval  process crashes; the write is in memory on a majority, and on disk
+#                          within one second
+#                none      no failures; memory only, for single-replica and eventual tables
+#   mode         strong (all writes have a single order) or eventual (every replica accepts writes,
+#                even during failures, and conflicts are kept)
+#   conflict     how an eventual table resolves concurrent writes: siblings (V.GET returns all), order
+#                (the greatest wins), last-write, or merge (counters, sets and hashes are merged)
+#   read, write  replicas that an eventual table's read or write must reach before the client gets a
+#                reply (1 and 1)
 defaults: { mode: strong, replicas: 3, durability: sync }
 
-# Tables that have a name, or differ from the defaults. Those alike in mode, replicas and durability
-# share partitions. By default all 16 tables are strong and durable. This example adds a volatile
-# cache and an eventual table. Decide before the first start: existing data fixes the layout.
+# Named tables, and tables that override the defaults. Tables with the same mode, replicas and
+# durability (a storage class) share partitions. By default all 16 tables are strong and durable. This
+# example adds a volatile cache and an eventual table. Decide before the first start, because the
+# layout is fixed once a node has data.
 # tables:
 #   - { index: 1, name: cache, replicas: 1, durability: none }
 #   - { index: 2, name: carts, mode: eventual, replicas: 3, durability: interval, conflict: siblings }
 
-# The table of /get and /put over HTTP, by name or number; /tables/TABLE/keys/KEY works on any table.
+# The table for HTTP /get and /put, by name or number. /tables/TABLE/keys/KEY works on any table.
 # http_table: 0
 
-# How fast a failure is noticed, and how much log there is. The election timeout, which nodes must
-# agree on, is at least four heartbeats; it is also about how long writes stop when a leader dies. A
-# node that does not answer for so long (at most 2s) is suspected, and others take its place.
+# Failure detection and log size. The election timeout must be the same on all nodes and at least four
+# heartbeats. It is roughly how long writes pause when a leader fails. A node that is unresponsive for
+# that long (at most 2s) is suspected, and other nodes take over its partitions.
 # replication:
 #   election_timeout: 600ms
 #   heartbeat: 100ms
-#   segment: 64MiB          # a file of the log, allocated in steps
-#   snapshot_after: 256MiB  # of new log on a node: snapshots are made, and what they hold is dropped;
-#                           # with more data than that, the log grows to once or twice the data
-#   retain: 16MiB           # log kept in memory (by followers four times that), for replicas that
-#                           # were away for a moment; the others are served from the log on disk
+#   segment: 64MiB          # size of a log file, allocated incrementally
+#   snapshot_after: 256MiB  # log growth per node that triggers snapshots and log truncation; with
+#                           # more data than this, the log grows to once or twice the data size
+#   retain: 16MiB           # log kept in memory (four times as much on followers) for replicas that
+#                           # lag briefly; older entries are read from disk
 
-# Threads that serve keys on each node: one core fewer than there are, at least one.
+# Worker threads per node. The default is the number of cores minus one, and at least one.
 # arbiters: 1
 
-# What clients may ask for at most. Sizes are in bytes (65536, 64KiB), times in milliseconds
-# (5000, 5s).
+# Resource limits. Sizes are in bytes (65536, 64KiB), and times in milliseconds (5000, 5s).
 # limits:
-#   key: 64KiB            # a key
-#   value: 64MiB          # a value, and any one argument; up to 512MiB, but see the README
-#   arguments: 1048576    # arguments of a command
-#   inline: 64KiB         # a command typed by hand rather than encoded
-#   query_buffer: 1GiB    # what a client has sent and is not served yet, one command at least
-#   output_buffer: 1GiB   # replies that a client has not read; with more it is closed
-#   pipeline: 4096        # commands of one connection that are served together
-#   transaction: 128MiB   # commands that concern several partitions at one moment
-#   memory: 0             # the tables of a node; 0 is no limit
-#   connections: 10000    # clients connected to one node, as far as it may open files (ulimit -n)
-#   peer_queue: 1GiB      # what waits for a node that does not read before it is taken for lost; at
-#                         # least four times value and twice transaction
-#   backup: 1GiB          # what a backup may hold in a node's memory, of what changes while it is
-#                         # pulled; one that needs more is given up, and says so
-#   idle: 0               # a connection that is quiet for so long is closed; 0 is never
-#   unread: 300s          # a client that leaves replies unread for so long is closed
-#   lock_wait: 5s         # waiting for a key that a transaction holds
-#   failover_wait: 5s     # waiting for a partition without a leader; 0 is refused at once
-#   script_memory: 256MiB # of Lua, for one script
-#   script_time: 30s      # a script that runs longer is stopped, and has no effect
-#   login: 30s            # for a client to shake hands and log in
+#   key: 64KiB            # size of a key
+#   value: 64MiB          # size of a value or any argument; up to 512MiB, but see the README
+#   arguments: 1048576    # arguments per command
+#   inline: 64KiB         # size of an inline (plain text) command
+#   query_buffer: 1GiB    # unprocessed input per client; must fit at least one command
+#   output_buffer: 1GiB   # unread replies per client; a client that exceeds it is disconnected
+#   pipeline: 4096        # commands from one connection that are processed as a batch
+#   transaction: 128MiB   # size of the commands in a multi-partition transaction
+#   memory: 0             # memory for a node's tables; 0 is unlimited
+#   connections: 10000    # clients per node, also limited by open files (ulimit -n)
+#   peer_queue: 1GiB      # data queued for a peer before it is considered down; at least four
+#                         # times `value` and twice `transaction`
+#   backup: 1GiB          # memory per node for data that changes during a backup; a backup that
+#                         # needs more fails with an error
+#   idle: 0               # idle time before a connection is closed; 0 disables the timeout
+#   unread: 300s          # time that a client may leave replies unread before it is disconnected
+#   lock_wait: 5s         # maximum wait for a key that a transaction has locked
+#   failover_wait: 5s     # maximum wait for a partition to elect a leader; 0 fails immediately
+#   script_memory: 256MiB # Lua memory per script
+#   script_time: 30s      # a script that runs longer is aborted and has no effect
+#   login: 30s            # time for a client to complete the handshake and log in
 
-# off, error, warn, info, debug or trace; lines go to standard error.
+# The log level is off, error, warn, info, debug or trace. Logs go to standard error.
 # log: { level: info }

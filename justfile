@@ -1,10 +1,10 @@
-# The README's commands by name.
+# Shortcuts for the commands in the README.
 
-# Three nodes in one process on loopback
+# Runs three nodes in one process on loopback
 run *args:
     cargo run --release -- {{args}}
 
-# The Rust tests; `just test all` adds the other suites
+# Runs the Rust tests; `just test all` adds the other suites
 test *args:
     ./test.sh {{args}}
 
@@ -17,7 +17,7 @@ quick crate="":
     CARGO_MANIFEST_DIR="$PWD" rustc --edition 2024 --test -o "${CARGO_TARGET_DIR:-target}/tidy" tests/tidy.rs
     "${CARGO_TARGET_DIR:-target}/tidy" --quiet
 
-# What has to pass before a change is merged
+# Runs all checks that must pass before a merge
 ci:
     .ci/run
 
@@ -26,11 +26,11 @@ lint:
     cargo fmt --all
     cargo clippy --workspace --all-targets -- -D warnings
 
-# Throughput over time, as CSV
+# Measures throughput over time, as CSV
 bench *args:
     bench/throughput.sh {{args}}
 
-# Functions of the store and the codecs, each by itself
+# Runs microbenchmarks of the store and the codecs
 micro *args:
     cargo bench --locked --bench micro -- {{args}}
 

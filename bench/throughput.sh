@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Throughput over time: a row a second in bench/results/throughput.csv, and a picture beside it.
+# Throughput over time: writes one row per second to bench/results/throughput.csv, and a chart.
 #
 #   bench/throughput.sh                                  a local cluster of three nodes, 10 s
 #   bench/throughput.sh --duration 60s --pipeline 16     any option of `quorate --role bench`
-#   bench/throughput.sh --target 10.0.0.7:7001           a server that runs already
+#   bench/throughput.sh --target 10.0.0.7:7001           an already running server
 #
 # BASE=7000 chooses the local cluster's ports, as in `quorate --role local --port BASE`.
 set -euo pipefail
@@ -14,8 +14,8 @@ ready_within=30 # seconds
 results=bench/results
 quorate=${CARGO_TARGET_DIR:-target}/release/quorate
 
-# The status of GET /health, or nothing if nobody listens. Bash's own sockets, so that a clone
-# needs no curl.
+# Prints the status of GET /health, or nothing if the connection fails. Uses Bash's sockets, so curl
+# is not required.
 health() {
     local status=
     if { exec 3<>"/dev/tcp/127.0.0.1/$1"; } 2>/dev/null; then
@@ -52,7 +52,7 @@ start_server() {
                 echo "node $node is not ready after $ready_within s; see $results/server.log" >&2
                 exit 1
             fi
-            sleep 0.05 # between two questions; readiness is the answer, not the wait
+            sleep 0.05 # polling interval
         done
     done
 }
@@ -65,7 +65,7 @@ local_cluster=yes
 for option in "$@"; do
     case $option in
         --target | --target=* | --host | --host=* | --port | --port=*) local_cluster=no ;;
-        # Given twice, an option would be an error.
+        # The generator rejects an option that is given twice.
         --mix | --mix=*) asks=(--prefill) ;;
         -h | --help) exec "$quorate" --role bench --help ;;
     esac

@@ -1,5 +1,6 @@
-# Three hosts, with users and TLS on every port. Paths start at /etc/quorate, where the unit and the
-# container run the node. The cluster.yaml at the top of the project explains every field.
+# Three hosts, with users and TLS on every port. Paths are relative to /etc/quorate, the working
+# directory of the systemd unit and the container. The repository's top-level cluster.yaml documents
+# every field.
 cluster: quorate
 nodes:
   - { id: 1, host: quorate-1, client: 7001, peer: 7101, http: 7201 }
